@@ -4,9 +4,9 @@
 //! is settled once it has left the queue: accepted by a worker, dead-lettered, expired or purged.
 
 use super::{Admin, AdminError, admin::differences::Differences};
-use crate::connection::{cluster::Route, pool::unexpected_response};
+use crate::connection::{cluster::Route, requests::TypedRequest as _};
 use highwater_protocol::{
-    api::{Code, DescribeQueue, Message, PurgeQueue, QueueDetails, QueuePartition, Refused},
+    api::{Code, DescribeQueue, PurgeQueue, QueueDetails, QueuePartition, Refused},
     clock, construct,
     filter::Filter,
     types::{
@@ -277,10 +277,8 @@ impl Admin {
             keep_pending_dead_letters: cancel,
             is_commit: false,
         };
-        match self.call_leader(topic, at, purge.into()).await?.message {
-            Message::Purged(purged) => Ok(purged.records),
-            other => Err(unexpected_response("the partition leader", "PurgeQueue", &other).into()),
-        }
+        let frame = self.call_leader(topic, at, purge.into()).await?;
+        Ok(PurgeQueue::response_from("the partition leader", frame.message)?.records)
     }
 
     /// Like [`describe_queue`](Self::describe_queue), and also reports what the records of each partition wait for and
@@ -344,12 +342,8 @@ impl Admin {
                     with_settled: query.with_settled,
                     filter: query.filter.clone(),
                 };
-                let response = client.cluster.call(node, request, client.request_timeout).await;
-                let described = match response.map(|frame| frame.message) {
-                    Ok(Message::QueueDescription(described)) => described,
-                    Ok(other) => {
-                        return Err(unexpected_response(&format!("node {node}"), "DescribeQueue", &other).into());
-                    }
+                let described = match client.cluster.call(node, request, client.request_timeout).await {
+                    Ok(frame) => DescribeQueue::response_from(format_args!("node {node}"), frame.message)?,
                     Err(error) => {
                         last_error = error.to_string();
                         continue;

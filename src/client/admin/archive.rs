@@ -2,13 +2,12 @@
 
 use super::{Admin, AdminError, unexpected_response_error};
 use highwater_protocol::{
-    advice::{Advice as _, Reaction},
+    advice::Advice as _,
     api::{
         ArchiveDescription, ArchivedCluster, ClusterRestore, ClusterRestoreStep, DescribeArchive, ErrorCode, Message,
         RestoreCluster,
     },
     clock,
-    error::RequestError,
     types::{NodeId, TopicName},
     wire::Frame,
 };
@@ -25,10 +24,7 @@ impl Admin {
     /// # Errors
     /// Fails if the topic does not exist, or the node runs a release without tiered storage.
     pub async fn describe_archive(&self, topic: &TopicName) -> Result<ArchiveDescription, AdminError> {
-        match self.client.cluster.call_any_node(DescribeArchive { topic: topic.clone() }).await?.1 {
-            Frame { message: Message::ArchiveDescription(description), .. } => Ok(description),
-            frame => Err(unexpected_response_error("DescribeArchive", &frame)),
-        }
+        Ok(self.client.cluster.query(DescribeArchive { topic: topic.clone() }).await?)
     }
 
     /// Lists the clusters that have written to this cluster's bucket, the most recent one last.
@@ -139,11 +135,8 @@ impl Admin {
             };
 
             // The node has retried its requests to the bucket already.
-            let is_final = matches!(&error, RequestError::Refused { refused } if refused.error_code() == ErrorCode::ARCHIVE_UNAVAILABLE);
-            if is_final
-                || clock::now() >= deadline
-                || !matches!(error.reaction(), Reaction::Retry { .. } | Reaction::Refresh)
-            {
+            let is_final = error.error_code() == Some(ErrorCode::ARCHIVE_UNAVAILABLE);
+            if is_final || clock::now() >= deadline || !error.reaction().is_retriable() {
                 return Err(error.into());
             }
             tokio::time::sleep(RETRY_DELAY).await;

@@ -4,7 +4,7 @@
 //! of coordinators, which its consumer groups share.
 
 use super::{Admin, AdminError, expect_done, unexpected_response_error};
-use crate::{RequestError, connection::pool::unexpected_response, consumer::coordinator::Coordinator};
+use crate::{RequestError, connection::requests::TypedRequest as _, consumer::coordinator::Coordinator};
 use futures_util::future::join_all;
 use highwater_protocol::{
     api::{
@@ -236,10 +236,7 @@ impl Admin {
     #[doc(hidden)]
     pub async fn group_description(&self, group: &GroupName) -> Result<GroupDescription, AdminError> {
         let frame = self.call_coordinator(group, DescribeGroup { group: group.clone() }).await?;
-        match frame.message {
-            Message::GroupDescription(description) => Ok(description),
-            other => Err(unexpected_response("the consumer group coordinator", "DescribeGroup", &other).into()),
-        }
+        Ok(DescribeGroup::response_from("the consumer group coordinator", frame.message)?)
     }
 
     /// Moves the group's committed offsets in these topics, or in all of the group's topics when `topics` is empty. The

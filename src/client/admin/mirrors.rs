@@ -3,7 +3,7 @@
 use super::{Admin, AdminError, unexpected_response_error};
 use futures_util::future::join_all;
 use highwater_protocol::{
-    advice::{Advice as _, Reaction},
+    advice::Advice as _,
     api::{
         AlterMirror, Code, DescribeMirrors, ExportCluster, Message, Metadata, MirrorChange, MirrorConfig, MirrorList,
         MirrorPlan, MirrorStatus, Promotion,
@@ -135,9 +135,7 @@ impl Admin {
                     return Ok(plan);
                 }
                 Ok(frame) => return Err(unexpected_response_error("AlterMirror", &frame)),
-                Err(error)
-                    if matches!(error.reaction(), Reaction::Retry { .. } | Reaction::Refresh)
-                        && clock::now() < deadline => {}
+                Err(error) if error.reaction().is_retriable() && clock::now() < deadline => {}
                 Err(error) => return Err(error.into()),
             }
             tokio::time::sleep(RETRY_DELAY).await;

@@ -6,7 +6,7 @@
 use super::{Admin, AdminError};
 use crate::connection::requests::TypedRequest;
 use highwater_protocol::{
-    advice::{Advice as _, Reaction},
+    advice::Advice as _,
     api::{
         AlterMoves, ChangeAccepted, ChangePlan, ClusterChange, ClusterMember, ListMoves, Membership, MoveAction,
         MoveList, PlanChange, RaftGroupHealth, ReplicaMove,
@@ -194,7 +194,7 @@ impl Admin {
             match self.poll(&mut watch).await {
                 Ok(Some(outcome)) => return Ok(outcome),
                 Ok(None) => {}
-                Err(error) if matches!(error.reaction(), Reaction::Retry { .. } | Reaction::Refresh) => {
+                Err(error) if error.reaction().is_retriable() => {
                     watch.progress.error = Some(error);
                 }
                 Err(error) => return Err(error),

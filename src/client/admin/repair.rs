@@ -1,12 +1,10 @@
 //! Administration: recovery of Raft groups that have lost a majority of their replicas.
 
-use super::{Admin, AdminError, expect_done, unexpected_response_error};
+use super::{Admin, AdminError, expect_done};
 use crate::RequestError;
 use futures_util::future::join_all;
 use highwater_protocol::{
-    api::{
-        ErrorCode, GroupKind, GroupRepair, Message, Metadata, PlanRepair, PurgeSetAside, Refused, Repair, RepairPlan,
-    },
+    api::{ErrorCode, GroupKind, GroupRepair, Metadata, PlanRepair, PurgeSetAside, Refused, Repair, RepairPlan},
     clock,
     types::{GroupName, NodeId, Position, TopicName},
 };
@@ -65,10 +63,7 @@ impl Admin {
     /// of the controller survives, or this client reaches a node that the plan would give up.
     pub async fn plan_repair(&self) -> Result<RepairPlan, AdminError> {
         // The survey waits for unreachable nodes, so the request must not go to a second node at once.
-        let frame = self.client.cluster.call_mutating(PlanRepair {}).await?;
-        let Message::RepairPlan(plan) = frame.message else {
-            return Err(unexpected_response_error("PlanRepair", &frame));
-        };
+        let plan = self.client.cluster.submit(PlanRepair {}).await?;
         self.check_nodes_are_down(&plan.lost_nodes).await?;
         Ok(plan)
     }

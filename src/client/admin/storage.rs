@@ -3,10 +3,11 @@
 //! Each node runs its own scrub, and continues it after a restart. Waiting only observes it: dropping a future never
 //! cancels a scrub.
 
-use super::{Admin, AdminError, unexpected_response_error};
+use super::{Admin, AdminError, expect_done};
+use crate::connection::requests::TypedRequest as _;
 use futures_util::future::join_all;
 use highwater_protocol::{
-    advice::{Advice as _, Reaction},
+    advice::Advice as _,
     api::{Code, DescribeStorage, Message, Refused, SetThrottle, StartScrub, StorageReport},
     clock,
     types::NodeId,
@@ -140,16 +141,12 @@ impl Admin {
     /// [`UNSUPPORTED`](crate::ErrorCode::UNSUPPORTED) if a node runs an older release.
     pub async fn set_catch_up_throttle(&self, rate: Option<u64>) -> Result<(), AdminError> {
         let frame = self.client.cluster.call_mutating(SetThrottle { rate }).await?;
-        let Message::Done(_) = frame.message else { return Err(unexpected_response_error("SetThrottle", &frame)) };
-        Ok(())
+        expect_done("SetThrottle", &frame)
     }
 
     async fn request_storage(&self, node: NodeId, request: Message) -> Result<StorageReport, AdminError> {
         let frame = self.client.cluster.call(node, request, self.client.request_timeout).await?;
-        let Message::StorageReport(report) = frame.message else {
-            return Err(unexpected_response_error("DescribeStorage", &frame));
-        };
-        Ok(report)
+        Ok(DescribeStorage::response(frame.message)?)
     }
 }
 
@@ -172,7 +169,7 @@ impl Watch {
         match self.request(admin, scrub).await {
             Ok(storage) => self.update(scrub, storage),
             Err(error) => {
-                let is_transient = matches!(error.reaction(), Reaction::Retry { .. } | Reaction::Refresh);
+                let is_transient = error.reaction().is_retriable();
                 if !is_transient || clock::now() >= self.seen_at + OUTAGE_MAX {
                     scrub.state = ScrubState::Failed(error);
                 }

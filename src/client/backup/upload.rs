@@ -12,10 +12,7 @@ use super::{
 };
 use crate::{
     AdminError, RequestError,
-    connection::{
-        pipeline::ResponseLost,
-        pool::{unexpected_response, unreachable_error},
-    },
+    connection::{pipeline::ResponseLost, pool::unreachable_error, requests::TypedRequest as _},
 };
 use bytes::Bytes;
 use highwater_protocol::{
@@ -69,7 +66,7 @@ pub(super) async fn upload(
         }
 
         let response = responses.pop_front().expect("every chunk in the window was sent");
-        let response = receive(response, route.node).await.and_then(|frame| high_watermark(&frame));
+        let response = receive(response, route.node).await.and_then(high_watermark);
         match response {
             Ok(end) if end >= expected_end => {
                 window.drain(..1).for_each(|chunk| chunk.count_in(progress));
@@ -128,16 +125,13 @@ async fn receive(
 /// Returns the end of the partition.
 async fn set_log_start(leader: &mut Leader<'_>, log_start: u64) -> Result<u64, AdminError> {
     let request = restore_request(leader, log_start);
-    Ok(high_watermark(&leader.call(request).await?)?)
+    Ok(high_watermark(leader.call(request).await?)?)
 }
 
 fn restore_request(leader: &Leader<'_>, log_start: u64) -> Message {
     RestoreRecords { topic: leader.at.topic, partition: leader.at.partition, log_start }.into()
 }
 
-fn high_watermark(response: &Frame) -> Result<u64, RequestError> {
-    match &response.message {
-        Message::RecordsRestored(restored) => Ok(restored.high_watermark),
-        other => Err(unexpected_response("the partition leader", "RestoreRecords", other)),
-    }
+fn high_watermark(response: Frame) -> Result<u64, RequestError> {
+    Ok(RestoreRecords::response_from("the partition leader", response.message)?.high_watermark)
 }

@@ -11,12 +11,13 @@ use super::{
     cluster::{Cluster, HEDGE_DELAY, RETRY_BACKOFF, RETRY_DELAY_MAX, RequestTarget},
     events::PROBE_INTERVAL,
     login::login_rejection,
-    pool::{lock, unexpected_response, unreachable_error},
+    pool::{lock, unreachable_error},
+    requests::TypedRequest as _,
 };
 use crate::error::RequestError;
 use futures_util::future::FutureExt as _;
 use highwater_protocol::{
-    api::{Message, Metadata},
+    api::Metadata,
     clock,
     types::{NodeId, TopicName},
 };
@@ -85,9 +86,7 @@ impl Cluster {
         };
 
         let node = connection.node();
-        let Message::MetadataAnswer(response) = response.message else {
-            return Err(unexpected_response(&format!("node {node}"), "Metadata", &response.message));
-        };
+        let response = Metadata::response_from(format_args!("node {node}"), response.message)?;
         let is_isolated = response.is_isolated;
         let has_changed = self.merge_metadata(node, response, &topics);
         if is_isolated {
@@ -102,9 +101,7 @@ impl Cluster {
     pub(crate) async fn fetch_topics(&self, names: &[TopicName]) -> Result<(), RequestError> {
         let request = |_: &RequestTarget| Metadata { topics: Some(names.to_vec()), ..Metadata::default() }.into();
         let (connection, response) = self.call_hedged(self.targets(), HEDGE_DELAY, request).await?;
-        let Message::MetadataAnswer(response) = response.message else {
-            return Err(unexpected_response(&format!("node {}", connection.node()), "Metadata", &response.message));
-        };
+        let response = Metadata::response_from(format_args!("node {}", connection.node()), response.message)?;
         self.merge_topics(response, &self.only_cached(names));
         Ok(())
     }

@@ -6,13 +6,18 @@ use highwater_protocol::{
     api::{self, Message},
     types::NodeId,
 };
-use std::time::Duration;
+use std::{fmt::Display, time::Duration};
 
 /// A request that has one type of response.
 pub(crate) trait TypedRequest: Into<Message> + Send {
     type Response;
 
-    fn response(message: Message) -> Result<Self::Response, RequestError>;
+    /// Extracts the response. `sender` names its origin in the error.
+    fn response_from(sender: impl Display, message: Message) -> Result<Self::Response, RequestError>;
+
+    fn response(message: Message) -> Result<Self::Response, RequestError> {
+        Self::response_from("the node", message)
+    }
 }
 
 macro_rules! responses {
@@ -20,10 +25,10 @@ macro_rules! responses {
         impl TypedRequest for api::$request {
             type Response = api::$response;
 
-            fn response(message: Message) -> Result<Self::Response, RequestError> {
+            fn response_from(sender: impl Display, message: Message) -> Result<Self::Response, RequestError> {
                 match message {
                     Message::$response(response) => Ok(response),
-                    other => Err(unexpected_response("the node", stringify!($request), &other)),
+                    other => Err(unexpected_response(&sender.to_string(), stringify!($request), &other)),
                 }
             }
         }
@@ -35,16 +40,26 @@ responses! {
     ApplyChange => ChangeAccepted,
     CloseConnections => ConnectionsClosed,
     ClusterStatus => ClusterStatusAnswer,
+    Commit => Committed,
     CreateTopic => TopicCreated,
+    DescribeArchive => ArchiveDescription,
+    DescribeGroup => GroupDescription,
     DescribeHealth => HealthReport,
     DescribeMirrors => MirrorList,
+    DescribeQueue => QueueDescription,
     DescribeSecurity => SecurityDescription,
+    DescribeStorage => StorageReport,
     ExplainAccess => AccessExplanation,
     ExportCluster => ExportedCluster,
     ExportGroup => GroupState,
+    Fetch => Fetched,
     FinalizeUpgrade => UpgradeStatus,
+    FindGroup => GroupFound,
+    Heartbeat => HeartbeatAnswer,
+    InitProducer => ProducerReady,
     InitTransactions => ProducerReady,
     InspectTopic => TopicInspection,
+    Join => Joined,
     ListAcls => AclList,
     ListClients => ClientList,
     ListMoves => MoveList,
@@ -54,12 +69,18 @@ responses! {
     ListTransactions => TransactionList,
     ListUsers => UserList,
     Metadata => MetadataAnswer,
+    OpenReplyDestination => ReplyDestinationOpened,
     PlanChange => ChangePlan,
+    PlanRepair => RepairPlan,
+    PurgeQueue => Purged,
     ReadActivity => Activity,
     ReadClocks => Clocks,
     ReadStatistics => Statistics,
     ReadTopicSizes => TopicSizes,
+    Renew => Settled,
+    RestoreRecords => RecordsRestored,
     SafeToStop => StopVerdict,
+    Start => Started,
     TraceAccess => AccessTrace,
 }
 

@@ -6,7 +6,10 @@
 
 use crate::{
     ClientState, RequestError,
-    connection::pool::{is_retriable, lock, unexpected_response},
+    connection::{
+        pool::{is_retriable, lock},
+        requests::TypedRequest as _,
+    },
 };
 use highwater_protocol::{
     api::{Code, FindGroup, Message},
@@ -124,9 +127,7 @@ impl Coordinator {
     async fn find_coordinator(&self, inner: &ClientState) -> Result<NodeId, RequestError> {
         let group = &self.group;
         let (node, frame) = inner.cluster.call_any_node(FindGroup { group: group.clone() }).await?;
-        let Message::GroupFound(found) = frame.message else {
-            return Err(unexpected_response(&format!("node {node}"), "FindGroup", &frame.message));
-        };
+        let found = FindGroup::response_from(format_args!("node {node}"), frame.message)?;
 
         let Some(coordinator) = found.node else {
             let node = format!("the coordinator of consumer group {group}");

@@ -28,7 +28,7 @@ use super::{
 };
 use crate::{
     ConsumeError, RequestError,
-    connection::pool::{lock, unexpected_response},
+    connection::{pool::lock, requests::TypedRequest as _},
     stats::Counters,
 };
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
@@ -62,6 +62,8 @@ const HEARTBEATS_PER_SESSION: u32 = 5;
 const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time that the response to a heartbeat may take beyond the time for which the coordinator may hold the heartbeat.
 const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
+/// Name of the responding node in errors.
+const COORDINATOR: &str = "the consumer group coordinator";
 
 /// Membership of a consumer in a group.
 pub(super) struct Membership {
@@ -209,9 +211,7 @@ impl Membership {
 
         let (frame, sent_at) =
             self.coordinator.request(&shared.inner, join).await.map_err(|e| self.to_consume_error(e))?;
-        let Message::Joined(Joined { start, session_timeout_ms: session_ms, .. }) = frame.message else {
-            return Err(unexpected_response("the consumer group coordinator", "Join", &frame.message).into());
-        };
+        let Joined { start, session_timeout_ms: session_ms, .. } = Join::response_from(COORDINATOR, frame.message)?;
         Counters::increment(&shared.inner.counters.joins);
 
         let mut state = lock(&self.state);
@@ -420,9 +420,7 @@ impl Membership {
         let generation = self.generation();
         let (frame, sent_at) =
             self.coordinator.request(&shared.inner, Start { group, member, generation, offsets }).await?;
-        let Message::Started(Started { offsets }) = frame.message else {
-            return Err(unexpected_response("the consumer group coordinator", "Start", &frame.message));
-        };
+        let Started { offsets } = Start::response_from(COORDINATOR, frame.message)?;
         self.renew_session(sent_at);
 
         let mut cursors = lock(&shared.cursors);
@@ -480,10 +478,7 @@ impl Membership {
         };
         self.renew_session(sent_at);
 
-        match response.message {
-            Message::HeartbeatAnswer(response) => Ok(Some(response)),
-            other => Err(unexpected_response("the consumer group coordinator", "Heartbeat", &other)),
-        }
+        Heartbeat::response_from(COORDINATOR, response.message).map(Some)
     }
 
     fn apply_assignment(&self, shared: &ConsumerState, response: &HeartbeatAnswer) {
@@ -635,9 +630,7 @@ impl Membership {
         let commit = Commit { group, member, generation, sequence, offsets: offsets.clone() };
         let (frame, sent_at) =
             self.coordinator.request(&shared.inner, commit).await.map_err(|e| self.to_consume_error(e))?;
-        let Message::Committed(committed) = frame.message else {
-            return Err(unexpected_response("the consumer group coordinator", "Commit", &frame.message).into());
-        };
+        let committed = Commit::response_from(COORDINATOR, frame.message)?;
         self.renew_session(sent_at);
 
         let rejection: BTreeMap<_, _> = committed.errors.into_iter().collect();

@@ -22,10 +22,10 @@ use super::{
     Unfinished,
     shutdown::{Component, Phase},
 };
-use crate::connection::pool::{lock, unexpected_response};
+use crate::connection::{pool::lock, requests::TypedRequest as _};
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
-    api::{InitProducer, Message},
+    api::InitProducer,
     batch::{BuildError, Compression, HEADER_LEN, partition_of_key},
     clock, limits,
     types::{AckLevel, TopicId, TopicPartition},
@@ -565,12 +565,8 @@ impl ProducerIdSource {
 
 async fn init_producer_id(client: &ClientState) -> Result<ProducerIdentity, RequestError> {
     let (node, response) = client.cluster.call_any_node(InitProducer {}).await?;
-    match response.message {
-        Message::ProducerReady(ready) => {
-            Ok(ProducerIdentity { id: ready.producer, epoch: u16::try_from(ready.epoch).unwrap_or(0) })
-        }
-        other => Err(unexpected_response(&format!("node {node}"), "InitProducer", &other)),
-    }
+    let ready = InitProducer::response_from(format_args!("node {node}"), response.message)?;
+    Ok(ProducerIdentity { id: ready.producer, epoch: u16::try_from(ready.epoch).unwrap_or(0) })
 }
 
 /// Failure of [`flush`](Producer::flush): some batches are not acknowledged.

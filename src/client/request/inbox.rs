@@ -4,13 +4,14 @@ use crate::{
     ClientState, RequestError,
     connection::{
         cluster::{Cluster, RETRY_DELAY_MAX},
-        pool::{NodeConnection, unexpected_response},
+        pool::NodeConnection,
+        requests::TypedRequest as _,
     },
 };
 use futures_util::future::{FutureExt, Shared};
 use highwater_protocol::{
     Error, ErrorKind, Result,
-    api::{Message, OpenReplyDestination, REPLY_ID_HEADER, ReceiveReplies, ReplyAddress},
+    api::{OpenReplyDestination, REPLY_ID_HEADER, ReceiveReplies, ReplyAddress},
     batch,
     types::NodeId,
 };
@@ -106,13 +107,8 @@ impl Inbox {
             }
             None => cluster.call_any_node(OpenReplyDestination {}).await.map_err(not_sent)?,
         };
-        let Message::ReplyDestinationOpened(opened) = response.message else {
-            return Err(not_sent(unexpected_response(
-                &format!("node {node}"),
-                "OpenReplyDestination",
-                &response.message,
-            )));
-        };
+        let opened =
+            OpenReplyDestination::response_from(format_args!("node {node}"), response.message).map_err(not_sent)?;
 
         let connection = cluster.pool.connection(node).await.map_err(not_sent)?;
         Ok(Arc::new(Self { connection, address: opened.address, id_seed: opened.id_seed, state: Mutex::default() }))

@@ -6,14 +6,14 @@
 use super::WorkerState;
 use crate::{
     RequestError,
-    connection::{cluster::Route, pool::unexpected_response},
+    connection::{cluster::Route, requests::TypedRequest as _},
 };
 use futures_util::{
     future::BoxFuture,
     stream::{FuturesUnordered, StreamExt},
 };
 use highwater_protocol::{
-    api::{Message, Renew, RenewPartition, SettleResult, SettledPartition},
+    api::{Renew, RenewPartition, SettleResult, SettledPartition},
     clock, limits,
     types::{NodeId, TopicPartition},
 };
@@ -154,14 +154,12 @@ async fn renew(
     let led = partitions.iter().map(partition_of).collect();
     let call = async {
         let request = Renew { group: shared.group.clone(), partitions };
-        match cluster.call(node, request, shared.inner.request_timeout).await?.message {
-            Message::Settled(settled) => Ok(settled.partitions),
-            other => Err(unexpected_response(&format!("node {node}"), "Renew", &other)),
-        }
+        let frame = cluster.call(node, request, shared.inner.request_timeout).await?;
+        Renew::response_from(format_args!("node {node}"), frame.message)
     };
 
     let responses = match shared.inner.cluster.await_while_leader(node, led, call).await {
-        Ok(responses) => responses,
+        Ok(settled) => settled.partitions,
         Err(error) => {
             tracing::debug!(%node, %error, "failed to renew leases");
             return error != RequestError::Closed;

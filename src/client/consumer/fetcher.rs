@@ -20,11 +20,7 @@ use super::{
 };
 use crate::{
     LIST_OFFSETS_TIMEOUT, RequestError,
-    connection::{
-        cluster::Route,
-        pool::{lock, unexpected_response},
-        requests::TypedRequest,
-    },
+    connection::{cluster::Route, pool::lock, requests::TypedRequest},
     stats::Counters,
 };
 use futures_util::{
@@ -33,8 +29,8 @@ use futures_util::{
 };
 use highwater_protocol::{
     api::{
-        Code, Fetch, FetchPartition, Fetched, FetchedPartition, IsolationLevel, ListOffsets, Message, OffsetQuery,
-        OffsetResult, Refused,
+        Code, Fetch, FetchPartition, Fetched, FetchedPartition, IsolationLevel, ListOffsets, OffsetQuery, OffsetResult,
+        Refused,
     },
     clock,
     types::{NodeId, Position, TopicPartition},
@@ -88,8 +84,7 @@ struct InFlightLookup {
 
 struct InFlightFetch {
     node: NodeId,
-    targets: BTreeMap<TopicPartition, FetchTarget>,
-    route_epochs: BTreeMap<TopicPartition, u64>,
+    targets: BTreeMap<TopicPartition, (FetchTarget, Route)>,
     reserved_bytes: usize,
     sent_at: Instant,
     abort: AbortHandle,
@@ -289,7 +284,7 @@ impl Fetcher {
         let is_obsolete = |in_flight: &InFlightFetch| {
             let current_target =
                 |target: &FetchTarget| current_targets.get(&target.partition).filter(|(current, _)| current == target);
-            let at_node = |target: &FetchTarget| {
+            let at_node = |(target, _): &(FetchTarget, Route)| {
                 current_target(target).is_some_and(|(_, node)| node.is_none_or(|node| node == in_flight.node))
             };
             !in_flight.targets.values().any(at_node)
@@ -303,8 +298,9 @@ impl Fetcher {
         let (before, after): (Vec<_>, Vec<_>) = by_node.into_iter().partition(|(node, _)| Some(*node) <= last_node);
         for (node, targets) in after.into_iter().chain(before) {
             let at_node: Vec<u64> = self.fetches.iter().filter(|(_, f)| f.node == node).map(|(id, _)| *id).collect();
-            let covers =
-                |id: &u64, target: &FetchTarget| self.fetches[id].targets.get(&target.partition) == Some(target);
+            let covers = |id: &u64, target: &FetchTarget| {
+                self.fetches[id].targets.get(&target.partition).is_some_and(|(sent, _)| sent == target)
+            };
             let is_covered = |(target, _): &(FetchTarget, Route)| at_node.iter().any(|id| covers(id, target));
             if targets.iter().all(is_covered) {
                 continue;
@@ -389,12 +385,9 @@ impl Fetcher {
         self.pending_requests.push(completed.boxed());
 
         targets.iter().for_each(|(target, route)| self.shared.count_partition_request(target.partition, *route));
-        let route_epochs = targets.iter().map(|(target, route)| (target.partition, route.epoch)).collect();
-        let targets = targets.into_iter().map(|(target, _)| (target.partition, target)).collect();
-        self.fetches.insert(
-            id,
-            InFlightFetch { node, targets, route_epochs, reserved_bytes: capacity, sent_at: clock::now(), abort },
-        );
+        let targets = targets.into_iter().map(|(target, route)| (target.partition, (target, route))).collect();
+        let sent_at = clock::now();
+        self.fetches.insert(id, InFlightFetch { node, targets, reserved_bytes: capacity, sent_at, abort });
     }
 
     fn send_offset_lookups(&mut self, node: NodeId, lookups: Vec<OffsetLookup>) {
@@ -435,18 +428,18 @@ impl Fetcher {
                             in_flight.sent_at.elapsed(),
                             self.shared.options.fetch_wait,
                         );
-                        match frame.message {
-                            Message::Fetched(fetched) => self.handle_fetch_response(node, &in_flight, fetched, body),
-                            other => self.handle_node_failure(node, &unexpected_response("the node", "Fetch", &other)),
+                        match Fetch::response(frame.message) {
+                            Ok(fetched) => self.handle_fetch_response(&in_flight, fetched, body),
+                            Err(error) => self.handle_node_failure(node, &error),
                         }
                     }
                     Err(RequestError::Refused { refused: rejection })
                         if matches!(rejection.code, Code::ShuttingDown | Code::BadRequest) =>
                     {
-                        self.handle_fetch_rejection(node, &in_flight, &rejection);
+                        self.handle_fetch_rejection(&in_flight, &rejection);
                     }
                     Err(error) => {
-                        for target in in_flight.targets.values() {
+                        for (target, _) in in_flight.targets.values() {
                             self.shared.report_rejected_login(target.partition, target.version, &error);
                         }
                         self.handle_node_failure(node, &error);
@@ -486,20 +479,13 @@ impl Fetcher {
 
     /// Applies the rejection of a whole fetch to each of its partitions. If the node shuts down, nothing new for them
     /// goes to that node while their new leaders are awaited. If it does not accept the filter, they fail.
-    fn handle_fetch_rejection(&self, node: NodeId, in_flight: &InFlightFetch, rejection: &Refused) {
-        for (partition, target) in &in_flight.targets {
-            let epoch = in_flight.route_epochs.get(partition).copied().unwrap_or(0);
-            self.shared.handle_rejection(*target, Route { node, epoch }, RejectionOffsets::default(), rejection);
+    fn handle_fetch_rejection(&self, in_flight: &InFlightFetch, rejection: &Refused) {
+        for (target, route) in in_flight.targets.values() {
+            self.shared.handle_rejection(*target, *route, RejectionOffsets::default(), rejection);
         }
     }
 
-    fn handle_fetch_response(
-        &mut self,
-        node: NodeId,
-        in_flight: &InFlightFetch,
-        fetched: Fetched,
-        mut body: bytes::Bytes,
-    ) {
+    fn handle_fetch_response(&self, in_flight: &InFlightFetch, fetched: Fetched, mut body: bytes::Bytes) {
         let partition_of =
             |response: &FetchedPartition| TopicPartition { topic: response.topic, partition: response.partition };
         let rejected = fetched.partitions.iter().filter(|response| response.error.is_some());
@@ -510,23 +496,17 @@ impl Fetcher {
             .filter(|key| !rejected.contains(key))
             .for_each(|key| self.shared.clear_rejection(*key));
 
-        for partition_response in fetched.partitions {
-            let partition = partition_of(&partition_response);
-            let batches =
-                body.split_to(body.len().min(usize::try_from(partition_response.bytes).unwrap_or(usize::MAX)));
-            let Some(target) = in_flight.targets.get(&partition) else { continue };
-            let epoch = in_flight.route_epochs.get(&partition).copied().unwrap_or(0);
+        for response in fetched.partitions {
+            let partition = partition_of(&response);
+            let batches = body.split_to(body.len().min(usize::try_from(response.bytes).unwrap_or(usize::MAX)));
+            let Some(&(target, route)) = in_flight.targets.get(&partition) else { continue };
 
-            match &partition_response.error {
-                Some(rejected) => self.shared.handle_rejection(
-                    *target,
-                    Route { node, epoch },
-                    RejectionOffsets::from(&partition_response),
-                    rejected,
-                ),
+            match &response.error {
+                Some(rejected) => {
+                    self.shared.handle_rejection(target, route, RejectionOffsets::from(&response), rejected)
+                }
                 None => {
-                    let buffered =
-                        lock(&self.shared.cursors).buffer_records(*target, &partition_response, batches, 0, None);
+                    let buffered = lock(&self.shared.cursors).buffer_records(target, &response, batches, 0, None);
                     if let Err(error) = buffered {
                         self.shared.report_error(error);
                     }

@@ -100,7 +100,8 @@ struct ConsumerState {
     options: Options,
     cursors: Mutex<PartitionCursors>,
     errors: Mutex<VecDeque<ConsumeError>>,
-    notices: Mutex<notice::NoticeQueue>,
+    /// Notices that the application has not retrieved yet.
+    notices: Mutex<VecDeque<Notice>>,
     /// Topics that are consumed as a whole, including partitions added later; empty in a group, where the coordinator
     /// assigns partitions.
     followed_topics: Vec<Arc<Topic>>,

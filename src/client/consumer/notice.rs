@@ -5,7 +5,6 @@ use super::ConsumerState;
 use crate::{Consumer, connection::pool::lock, stats::Counters};
 use highwater_protocol::types::TopicName;
 use std::{
-    collections::VecDeque,
     fmt::{Display, Formatter, Result},
     ops::Range,
 };
@@ -78,10 +77,6 @@ impl Display for Notice {
     }
 }
 
-/// Notices that the application has not retrieved yet.
-#[derive(Default)]
-pub(super) struct NoticeQueue(VecDeque<Notice>);
-
 impl ConsumerState {
     pub(super) fn queue_notices(&self, notices: impl IntoIterator<Item = Notice>) {
         for notice in notices {
@@ -95,15 +90,15 @@ impl ConsumerState {
             }
 
             let mut queue = lock(&self.notices);
-            if queue.0.len() >= QUEUED_NOTICES_MAX {
-                queue.0.pop_front();
+            if queue.len() >= QUEUED_NOTICES_MAX {
+                queue.pop_front();
             }
-            queue.0.push_back(notice);
+            queue.push_back(notice);
         }
     }
 
     pub(super) fn take_notices(&self) -> Vec<Notice> {
-        std::mem::take(&mut lock(&self.notices).0).into()
+        std::mem::take(&mut *self.notices.lock()).into()
     }
 }
 

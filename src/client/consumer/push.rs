@@ -31,20 +31,16 @@ pub(super) enum SubscriptionEvent {
     Closed { id: u64, error: RequestError },
 }
 
-/// Guard that notifies the fetcher when a subscription's task ends, however that happens.
-struct CloseNotifier {
+/// State of a subscription's task. It notifies the fetcher when the task ends, however that happens.
+struct SubscriptionTask {
     id: u64,
+    targets: BTreeMap<TopicPartition, (FetchTarget, Route)>,
+    shared: Arc<ConsumerState>,
     events: mpsc::UnboundedSender<SubscriptionEvent>,
     error: RequestError,
 }
 
-impl CloseNotifier {
-    fn set_error(&mut self, error: RequestError) {
-        self.error = error;
-    }
-}
-
-impl Drop for CloseNotifier {
+impl Drop for SubscriptionTask {
     fn drop(&mut self) {
         let _ = self.events.send(SubscriptionEvent::Closed { id: self.id, error: self.error.clone() });
     }
@@ -88,100 +84,87 @@ pub(super) fn subscribe(
     let partitions = targets.iter().map(|(target, _)| (target.partition, target.version)).collect();
 
     let host = shared.inner.host.clone();
-    let mut notifier = CloseNotifier { id, events, error: unreachable_error(&node, "subscription task stopped") };
+    let targets = targets.into_iter().map(|(target, route)| (target.partition, (target, route))).collect();
+    let error = unreachable_error(&node, "subscription task stopped");
+    let mut task = SubscriptionTask { id, targets, shared, events, error };
     host.spawn(Box::pin(async move {
-        if let Err(error) = run_subscription(id, node, targets, &shared, inbox, &notifier.events).await {
-            notifier.set_error(error);
+        if let Err(error) = task.run(node, inbox).await {
+            task.error = error;
         }
     }));
 
     Subscription { node, partitions, commands }
 }
 
-async fn run_subscription(
-    id: u64,
-    node: NodeId,
-    targets: Vec<(FetchTarget, Route)>,
-    shared: &ConsumerState,
-    mut inbox: mpsc::UnboundedReceiver<Message>,
-    events: &mpsc::UnboundedSender<SubscriptionEvent>,
-) -> Result<(), RequestError> {
-    let connection = shared.inner.cluster.connection(node).await?;
-    let FrameStream { mut sender, mut receiver } = connection.open_stream().await?;
+impl SubscriptionTask {
+    async fn run(&mut self, node: NodeId, mut inbox: mpsc::UnboundedReceiver<Message>) -> Result<(), RequestError> {
+        let shared = self.shared.clone();
+        let connection = shared.inner.cluster.connection(node).await?;
+        let FrameStream { mut sender, mut receiver } = connection.open_stream().await?;
 
-    let partitions = targets.iter().map(|(target, _)| to_fetch_partition(target)).collect();
-    let subscribe =
-        Subscribe { partitions, records: 0, bytes: 0, filter: shared.options.filter_text(), accepts_gaps: true };
-    let mut targets: BTreeMap<_, _> =
-        targets.into_iter().map(|(target, route)| (target.partition, (target, route))).collect();
-    let on_stream_closed = |StreamClosed(reason)| {
-        connection.abort(&reason);
-        RequestError::Unreachable { node: format!("node {node}"), why: reason }
-    };
+        let partitions = self.targets.values().map(|(target, _)| to_fetch_partition(target)).collect();
+        let subscribe =
+            Subscribe { partitions, records: 0, bytes: 0, filter: shared.options.filter_text(), accepts_gaps: true };
+        let on_stream_closed = |StreamClosed(reason)| {
+            connection.abort(&reason);
+            unreachable_error(&node, &reason)
+        };
 
-    targets.values().for_each(|(target, route)| shared.count_partition_request(target.partition, *route));
-    sender.send(vec![Frame::new(0, subscribe)]).await.map_err(on_stream_closed)?;
+        self.targets.values().for_each(|(target, route)| shared.count_partition_request(target.partition, *route));
+        sender.send(vec![Frame::new(0, subscribe)]).await.map_err(on_stream_closed)?;
 
-    loop {
-        // All branches are cancel safe.
-        tokio::select! {
-            biased;
-            command = inbox.recv() => {
-                let Some(command) = command else { return Ok(()) };
-                sender.send(vec![Frame::new(0, command)]).await.map_err(on_stream_closed)?;
-            }
-            frame = receiver.receive() => {
-                let frame = frame.map_err(on_stream_closed)?;
-                shared.inner.counters.record_throttling(&frame.message);
-                let body = frame.body();
-                match frame.message {
-                    Message::Delivery(delivery) => {
-                        handle_delivery(id, node, &mut targets, shared, delivery, body, events);
-                    }
-                    Message::Done(_) => {}
-                    Message::Refused(rejection) => return Err(RequestError::Refused { refused: rejection }),
-                    other => return Err(unexpected_response(&format!("node {node}"), "Subscribe", &other)),
+        loop {
+            // All branches are cancel safe.
+            tokio::select! {
+                biased;
+                command = inbox.recv() => {
+                    let Some(command) = command else { return Ok(()) };
+                    sender.send(vec![Frame::new(0, command)]).await.map_err(on_stream_closed)?;
                 }
+                frame = receiver.receive() => {
+                    let frame = frame.map_err(on_stream_closed)?;
+                    shared.inner.counters.record_throttling(&frame.message);
+                    let body = frame.body();
+                    match frame.message {
+                        Message::Delivery(delivery) => self.handle_delivery(delivery, body),
+                        Message::Done(_) => {}
+                        Message::Refused(rejection) => return Err(RequestError::Refused { refused: rejection }),
+                        other => return Err(unexpected_response(&format!("node {node}"), "Subscribe", &other)),
+                    }
+                }
+                () = tokio::time::sleep(IDLE_REFRESH_INTERVAL) => shared.inner.cluster.request_refresh(),
             }
-            () = tokio::time::sleep(IDLE_REFRESH_INTERVAL) => shared.inner.cluster.request_refresh(),
         }
     }
-}
 
-fn handle_delivery(
-    id: u64,
-    node: NodeId,
-    targets: &mut BTreeMap<TopicPartition, (FetchTarget, Route)>,
-    shared: &ConsumerState,
-    delivery: Delivery,
-    body: bytes::Bytes,
-    events: &mpsc::UnboundedSender<SubscriptionEvent>,
-) {
-    let response = delivery.partition;
-    let credit_bytes = response.bytes.min(limits::DELIVERY_CREDIT_BYTES_MAX);
-    shared.charge_credit_for_received_records(id, delivery.records, credit_bytes);
+    fn handle_delivery(&mut self, delivery: Delivery, body: bytes::Bytes) {
+        let Self { id, ref shared, .. } = *self;
+        let response = delivery.partition;
+        let credit_bytes = response.bytes.min(limits::DELIVERY_CREDIT_BYTES_MAX);
+        shared.charge_credit_for_received_records(id, delivery.records, credit_bytes);
 
-    let partition = TopicPartition { topic: response.topic, partition: response.partition };
-    let Some((target, route)) = targets.get_mut(&partition) else {
-        return shared.free_credit_for_handled_records(id, delivery.records, credit_bytes);
-    };
+        let partition = TopicPartition { topic: response.topic, partition: response.partition };
+        let Some((target, route)) = self.targets.get_mut(&partition) else {
+            return shared.free_credit_for_handled_records(id, delivery.records, credit_bytes);
+        };
 
-    if let Some(rejection) = &response.error {
-        let target = *target;
-        let route = Route { node, epoch: route.epoch };
-        targets.remove(&partition);
-        shared.handle_rejection(target, route, RejectionOffsets::from(&response), rejection);
-        let _ = events.send(SubscriptionEvent::PartitionRemoved { id, partition });
-        return;
-    }
+        if let Some(rejection) = &response.error {
+            let target = *target;
+            let route = *route;
+            self.targets.remove(&partition);
+            shared.handle_rejection(target, route, RejectionOffsets::from(&response), rejection);
+            let _ = self.events.send(SubscriptionEvent::PartitionRemoved { id, partition });
+            return;
+        }
 
-    shared.clear_rejection(partition);
-    let buffered = lock(&shared.cursors).buffer_records(*target, &response, body, id, Some(delivery.records));
-    target.offset = response.next_offset.unwrap_or(target.offset + u64::from(delivery.records));
-    shared.release_freed_credit();
+        shared.clear_rejection(partition);
+        let buffered = lock(&shared.cursors).buffer_records(*target, &response, body, id, Some(delivery.records));
+        target.offset = response.next_offset.unwrap_or(target.offset + u64::from(delivery.records));
+        shared.release_freed_credit();
 
-    match buffered {
-        Ok(()) => shared.poll_waker.wake(),
-        Err(error) => shared.report_error(error),
+        match buffered {
+            Ok(()) => shared.poll_waker.wake(),
+            Err(error) => shared.report_error(error),
+        }
     }
 }

@@ -78,11 +78,9 @@ impl ConsumerState {
         rejection: &Refused,
     ) {
         let now = clock::now();
-        let mut cursors = lock(&self.cursors);
 
         match rejection.code {
             Code::NotLeader | Code::UnknownPartition | Code::ShuttingDown => {
-                drop(cursors);
                 Counters::increment(&self.inner.counters.fetch_refused_not_leader);
                 if rejection.code == Code::NotLeader {
                     let entry = (route, target.version);
@@ -94,8 +92,8 @@ impl ConsumerState {
                 self.inner.cluster.handle_rejection(target.partition, route, rejection);
             }
             Code::OffsetOutOfRange => {
-                let outcome = cursors.handle_out_of_range(target, offsets.nearest, now + OUT_OF_RANGE_RETRY_DELAY);
-                drop(cursors);
+                let outcome =
+                    self.cursors.lock().handle_out_of_range(target, offsets.nearest, now + OUT_OF_RANGE_RETRY_DELAY);
                 match outcome {
                     Ok(removed) => self.queue_notices(removed),
                     Err(error) => self.report_error(error),
@@ -103,20 +101,18 @@ impl ConsumerState {
             }
             // The client knows the topic from metadata that is newer than this node's.
             Code::UnknownTopic if self.is_group_member() || self.inner.cluster.has_topic(target.partition.topic) => {
-                cursors.postpone(target.partition, target.version, now + RETRY_DELAY);
-                drop(cursors);
+                self.cursors.lock().postpone(target.partition, target.version, now + RETRY_DELAY);
                 self.inner.cluster.request_refresh();
             }
             Code::Internal if rejection.error_code() == ErrorCode::RECORDS_LOST => {
-                let topic_to_report = cursors.record_loss(target, now + OUT_OF_RANGE_RETRY_DELAY);
-                drop(cursors);
+                let topic_to_report = self.cursors.lock().record_loss(target, now + OUT_OF_RANGE_RETRY_DELAY);
                 self.report_rejection(target.partition, topic_to_report, rejection);
             }
             // The leader cannot read its log, most often because of damage, which is repaired from another replica if
             // there is one. Or it cannot reach the bucket.
             _ if is_read_failure(rejection) => {
-                let topic_to_report = cursors.record_read_failure(target.partition, target.version, now, RETRY_DELAY);
-                drop(cursors);
+                let topic_to_report =
+                    self.cursors.lock().record_read_failure(target.partition, target.version, now, RETRY_DELAY);
                 self.report_rejection(target.partition, topic_to_report, rejection);
                 self.inner.cluster.request_refresh();
             }
@@ -125,21 +121,14 @@ impl ConsumerState {
                     // The offset is above this leader's high watermark. A new leader may just not know it yet, but if
                     // it does not exist, fetching alone would retry forever: a lookup decides.
                     Some(high_watermark) if rejection.code == Code::NotReady && high_watermark < target.offset => {
-                        cursors.schedule_position_check(target, now + RETRY_DELAY);
+                        self.cursors.lock().schedule_position_check(target, now + RETRY_DELAY);
                     }
-                    _ => cursors.postpone(target.partition, target.version, now + RETRY_DELAY),
+                    _ => self.cursors.lock().postpone(target.partition, target.version, now + RETRY_DELAY),
                 }
-                drop(cursors);
                 self.inner.cluster.request_refresh();
             }
-            Code::Offline => {
-                drop(cursors);
-                self.handle_offline_partition(target, rejection);
-            }
-            _ => {
-                drop(cursors);
-                self.fail_partition(target, rejection);
-            }
+            Code::Offline => self.handle_offline_partition(target, rejection),
+            _ => self.fail_partition(target, rejection),
         }
     }
 

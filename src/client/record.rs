@@ -175,6 +175,13 @@ impl Delivery {
         unshare(&mut clone.value);
         clone
     }
+
+    /// Returns the size of the key, the value and the headers.
+    pub(crate) fn content_bytes(&self) -> usize {
+        let header_values = self.headers.iter().map(|header| &header.value);
+        let fields = [&self.key, &self.value].into_iter().chain(header_values).flatten();
+        fields.map(Bytes::len).sum::<usize>() + self.headers.iter().map(|header| header.name.len()).sum::<usize>()
+    }
 }
 
 fn unshare(bytes: &mut Option<Bytes>) {

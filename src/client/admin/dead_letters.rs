@@ -71,12 +71,6 @@ impl Delivery {
         self.dead_letter_header("topic") == Some(topic.as_str())
             && self.dead_letter_header("group") == Some(group.as_str())
     }
-
-    fn content_bytes(&self) -> usize {
-        let header_values = self.headers.iter().map(|header| &header.value);
-        let fields = [&self.key, &self.value].into_iter().chain(header_values).flatten();
-        fields.map(Bytes::len).sum::<usize>() + self.headers.iter().map(|header| header.name.len()).sum::<usize>()
-    }
 }
 
 impl Admin {

@@ -12,13 +12,13 @@ use super::{
 };
 use crate::{
     AdminError, RequestError,
-    connection::{pipeline::ResponseLost, pool::unreachable_error, requests::TypedRequest as _},
+    connection::{pool::unreachable_error, requests::TypedRequest as _},
 };
 use bytes::Bytes;
 use highwater_protocol::{
     api::{Code, ImportPartition, Message, Refused, RestoreRecords},
     types::NodeId,
-    wire::Frame,
+    wire::{Frame, StreamClosed},
 };
 use std::collections::VecDeque;
 use tokio::sync::oneshot;
@@ -112,12 +112,12 @@ pub(super) async fn import_state(mut leader: Leader<'_>, state: PartitionState) 
 }
 
 async fn receive(
-    response: oneshot::Receiver<Result<Frame, ResponseLost>>,
+    response: oneshot::Receiver<Result<Frame, StreamClosed>>,
     node: NodeId,
 ) -> Result<Frame, RequestError> {
     match response.await {
         Ok(Ok(frame)) => check_response(frame),
-        Ok(Err(ResponseLost(reason))) => Err(unreachable_error(&node, &reason)),
+        Ok(Err(StreamClosed(reason))) => Err(unreachable_error(&node, &reason)),
         Err(_) => Err(unreachable_error(&node, "the connection was closed")),
     }
 }

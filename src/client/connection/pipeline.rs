@@ -2,7 +2,7 @@
 //! responses arrive in the same order.
 //!
 //! Invariants:
-//! - each request completes exactly once: with the broker's response, or with [`ResponseLost`] if the pipeline stops
+//! - each request completes exactly once: with the broker's response, or with [`StreamClosed`] if the pipeline stops
 //!   first;
 //! - a pipeline that gets no response times out, but not because the network is slow: the time counts from its last
 //!   response, and while the node is [working](super::deadline), the connection's bytes in flight extend it.
@@ -34,14 +34,10 @@ use tokio::{
 /// Maximum number of requests that are sent in one write.
 const REQUESTS_PER_WRITE_MAX: usize = 32;
 
-/// Failure of a request whose connection ended before the response came: its outcome is unknown.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ResponseLost(pub(crate) String);
-
 struct QueuedRequest {
     message: Message,
     body: Vec<Bytes>,
-    responder: oneshot::Sender<Result<Frame, ResponseLost>>,
+    responder: oneshot::Sender<Result<Frame, StreamClosed>>,
 }
 
 /// Handle for sending requests into a pipeline. The pipeline ends when all clones are dropped and all requests have
@@ -92,7 +88,8 @@ impl Pipeline {
     }
 
     /// Queues a request; requests are sent in the order of the calls. Returns the receiver of the request's response.
-    pub(crate) fn send(&self, message: Message, body: Vec<Bytes>) -> oneshot::Receiver<Result<Frame, ResponseLost>> {
+    /// After an error, the request's outcome is unknown.
+    pub(crate) fn send(&self, message: Message, body: Vec<Bytes>) -> oneshot::Receiver<Result<Frame, StreamClosed>> {
         let (responder, receiver) = oneshot::channel();
         self.in_flight_bytes.fetch_add(body_len(&body), Relaxed);
         // A pipeline that has ended drops the sender, and the receiver sees the loss.
@@ -114,7 +111,7 @@ fn body_len(body: &[Bytes]) -> usize {
 struct InFlightRequest {
     correlation: u32,
     bytes: usize,
-    responder: oneshot::Sender<Result<Frame, ResponseLost>>,
+    responder: oneshot::Sender<Result<Frame, StreamClosed>>,
 }
 
 #[derive(Default)]
@@ -130,7 +127,7 @@ struct PipelineState {
 impl PipelineState {
     fn fail_all(&mut self, reason: &str) {
         for InFlightRequest { responder, .. } in self.in_flight.drain(..) {
-            let _ = responder.send(Err(ResponseLost(reason.to_owned())));
+            let _ = responder.send(Err(StreamClosed(reason.to_owned())));
         }
     }
 }
@@ -196,7 +193,7 @@ async fn read_responses(
             }
             Some(InFlightRequest { correlation: expected, responder, .. }) => {
                 let reason = format!("correlation id mismatch: expected {expected}, got {}", frame.correlation_id);
-                let _ = responder.send(Err(ResponseLost(reason.clone())));
+                let _ = responder.send(Err(StreamClosed(reason.clone())));
                 return reason;
             }
             None => return "received a response with no request in flight".into(),

@@ -77,7 +77,7 @@ pub(crate) struct ConnectionPool {
     client_name: String,
     authentication: Option<Authentication>,
     /// The rejections of the password, by address; `None` if the client has no password.
-    password_rejections: Option<Mutex<BTreeMap<String, PasswordRejection>>>,
+    password_rejections: Option<Mutex<BTreeMap<String, DialFailure>>>,
     pub(crate) link: Arc<Link>,
     counters: Arc<Counters>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
@@ -91,21 +91,11 @@ struct Peer {
     node: NodeId,
     address: Mutex<String>,
     connection: Mutex<Option<Arc<NodeConnection>>>,
-    dial_state: tokio::sync::Mutex<DialState>,
+    dial_state: tokio::sync::Mutex<Option<DialFailure>>,
 }
 
-/// Failed attempts to connect to a node since the last successful one.
-#[derive(Default)]
-struct DialState {
-    failures: u32,
-    retry_at: Option<Instant>,
-    last_error: String,
-    /// The node's response to the last attempt, if it rejected the login.
-    rejection: Option<Refused>,
-}
-
-/// A node's latest rejection of the password, which is repeated to requests until `retry_at`.
-struct PasswordRejection {
+/// The latest of consecutive failures to connect or log in, which is repeated to requests until `retry_at`.
+struct DialFailure {
     error: RequestError,
     retries: u32,
     retry_at: Instant,
@@ -217,24 +207,24 @@ impl ConnectionPool {
         if let Some(connection) = peer.usable_connection() {
             return Ok(connection);
         }
-        if state.retry_at.is_some_and(|at| at > clock::now()) {
-            let rejection = state.rejection.clone().map(|refused| RequestError::Refused { refused });
-            return Err(rejection.unwrap_or_else(|| unreachable_error(&node, &state.last_error)));
+        if let Some(failure) = state.as_ref().filter(|failure| failure.retry_at > clock::now()) {
+            return Err(failure.error.clone());
         }
 
         let address = lock(&peer.address).clone();
         match self.dial(Some(node), &address).await {
             Ok(connection) => {
-                *state = DialState::default();
+                *state = None;
                 self.store_connection(peer, connection)
             }
             Err(error) => {
-                let delay = RECONNECT_BACKOFF.delay(state.failures);
+                let retries = state.as_ref().map_or(0, |previous| previous.retries.saturating_add(1));
+                let delay = RECONNECT_BACKOFF.delay(retries);
                 let jitter = u8::try_from(self.host.random_u64() % 256).unwrap_or(0);
-                state.failures += 1;
-                state.retry_at = Some(clock::now() + delay + delay.mul_f64(f64::from(jitter) / 1024.0));
-                state.last_error = error.to_string();
-                state.rejection = login_rejection(&error).cloned();
+                let retry_at = clock::now() + delay + delay.mul_f64(f64::from(jitter) / 1024.0);
+                let is_rejected = login_rejection(&error).is_some();
+                let repeated = if is_rejected { error.clone() } else { unreachable_error(&node, &error.to_string()) };
+                *state = Some(DialFailure { error: repeated, retries, retry_at });
                 Err(error)
             }
         }
@@ -340,7 +330,7 @@ impl ConnectionPool {
             Some(error) if error.error_code() == Some(ErrorCode::LOGIN_FAILED) => {
                 let retries = rejections.get(address).map_or(0, |previous| previous.retries.saturating_add(1));
                 let retry_at = clock::now() + PASSWORD_BACKOFF.delay(retries);
-                rejections.insert(address.to_owned(), PasswordRejection { error: error.clone(), retries, retry_at });
+                rejections.insert(address.to_owned(), DialFailure { error: error.clone(), retries, retry_at });
             }
             Some(_) => {}
         }

@@ -160,7 +160,7 @@ impl Builder {
             buffer_bytes: self.buffer_bytes,
             trace_source: self.trace_source,
             buffer_permits: Arc::new(Semaphore::new(self.buffer_bytes)),
-            producer_ids: Arc::default(),
+            identity: Arc::default(),
             unreported,
             next_sweep_len: AtomicUsize::new(0),
             buffers: Mutex::default(),
@@ -189,7 +189,8 @@ struct ProducerState {
     buffer_bytes: usize,
     trace_source: Option<TraceSource>,
     buffer_permits: Arc<Semaphore>,
-    producer_ids: Arc<ProducerIdSource>,
+    /// The producer id, which is requested when it is first needed.
+    identity: Arc<OnceCell<ProducerIdentity>>,
     unreported: Arc<UnreportedFailures>,
     buffers: Mutex<BTreeMap<TopicPartition, Arc<PartitionBuffer>>>,
     /// The number of buffers from which a new topic starts a search for deleted ones.
@@ -460,7 +461,7 @@ impl ProducerState {
             let wake = window.wake_signal();
             let window = Mutex::new(window);
             let buffer = Arc::new(PartitionBuffer { destination, window, wake, closing: AtomicBool::new(false) });
-            let sender = PartitionSender::new(buffer.clone(), self.client.clone(), self.producer_ids.clone(), self.ack);
+            let sender = PartitionSender::new(buffer.clone(), self.client.clone(), self.identity.clone(), self.ack);
             self.client.host.spawn(Box::pin(sender.run()));
             buffer
         });
@@ -543,23 +544,6 @@ impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ProducerState { settings, ack, .. } = &*self.state;
         f.debug_struct("Producer").field("settings", settings).field("ack", ack).finish_non_exhaustive()
-    }
-}
-
-/// Source of the producer id, which is requested when it is first needed.
-#[derive(Default)]
-struct ProducerIdSource {
-    initial: OnceCell<ProducerIdentity>,
-}
-
-impl ProducerIdSource {
-    /// Returns the producer's id and epoch; with `needs_new_id`, requests a fresh id for a partition that has used up
-    /// the first id's epochs.
-    async fn identity(&self, client: &ClientState, needs_new_id: bool) -> Result<ProducerIdentity, RequestError> {
-        if needs_new_id {
-            return init_producer_id(client).await;
-        }
-        self.initial.get_or_try_init(|| init_producer_id(client)).await.copied()
     }
 }
 

@@ -3,15 +3,14 @@
 //! times batches out.
 
 use super::{
-    ProducerIdSource,
+    init_producer_id,
     receipt::Destination,
-    window::{NextSend, ProduceResult, ResponseSummary, SendPauseReason, SendWindow},
+    window::{NextSend, ProduceResult, ProducerIdentity, ResponseSummary, SendPauseReason, SendWindow},
 };
 use crate::{
     ClientState,
     connection::{
         cluster::Route,
-        pipeline::ResponseLost,
         pool::{NodeConnection, lock},
     },
     stats::Counters,
@@ -21,10 +20,10 @@ use futures_util::{
     stream::{FuturesUnordered, StreamExt},
 };
 use highwater_protocol::{
-    api::{Code, Message, Produce, Produced},
+    api::{Code, Message, Produce},
     clock,
     types::{AckLevel, TopicPartition},
-    wire::Frame,
+    wire::{Frame, StreamClosed},
 };
 use highwater_util::{Backoff, Bug};
 use parking_lot::Mutex;
@@ -36,7 +35,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{Notify, oneshot, watch},
+    sync::{Notify, OnceCell, oneshot, watch},
     time::{Instant, sleep_until},
 };
 
@@ -83,12 +82,12 @@ impl Drop for PartitionSender {
     }
 }
 
-type InFlightRequests = FuturesUnordered<BoxFuture<'static, (u64, Route, Result<Frame, ResponseLost>)>>;
+type InFlightRequests = FuturesUnordered<BoxFuture<'static, (u64, Route, Result<Frame, StreamClosed>)>>;
 
 pub(super) struct PartitionSender {
     buffer: Arc<PartitionBuffer>,
     client: Arc<ClientState>,
-    producer_ids: Arc<ProducerIdSource>,
+    identity: Arc<OnceCell<ProducerIdentity>>,
     ack: AckLevel,
     partition: TopicPartition,
     in_flight: InFlightRequests,
@@ -103,14 +102,14 @@ impl PartitionSender {
     pub(super) fn new(
         buffer: Arc<PartitionBuffer>,
         client: Arc<ClientState>,
-        producer_ids: Arc<ProducerIdSource>,
+        identity: Arc<OnceCell<ProducerIdentity>>,
         ack: AckLevel,
     ) -> Self {
         let partition = TopicPartition { topic: buffer.destination.topic.id, partition: buffer.destination.partition };
         Self {
             buffer,
             client,
-            producer_ids,
+            identity,
             ack,
             partition,
             in_flight: FuturesUnordered::new(),
@@ -205,7 +204,10 @@ impl PartitionSender {
             (window.needs_identity(), window.needs_new_producer_id())
         };
         if needs_identity {
-            match self.producer_ids.identity(&self.client, needs_new_id).await {
+            // A partition that has used up the epochs of the producer's id gets its own.
+            let init = || init_producer_id(&self.client);
+            let identity = if needs_new_id { init().await } else { self.identity.get_or_try_init(init).await.copied() };
+            match identity {
                 Ok(identity) => lock(&self.buffer.window).set_identity(identity),
                 Err(crate::RequestError::Refused { refused })
                     if refused.error_code() == highwater_protocol::api::ErrorCode::CLUSTER_DENIED =>
@@ -275,7 +277,7 @@ impl PartitionSender {
             let TopicPartition { topic, partition } = self.partition;
             let produce = Produce { topic, partition, ack: self.ack, timeout_ms };
             let response = pipeline.send(produce.into(), vec![outgoing.batch]);
-            let lost = |_: oneshot::error::RecvError| Err(ResponseLost("connection lost".into()));
+            let lost = |_: oneshot::error::RecvError| Err(StreamClosed("connection lost".into()));
             let response = response.map(move |response| (outgoing.id, route, response.unwrap_or_else(lost)));
             self.in_flight.push(response.boxed());
         }
@@ -324,18 +326,18 @@ impl PartitionSender {
         }
     }
 
-    fn handle_response(&mut self, id: u64, from: Route, response: Result<Frame, ResponseLost>) {
+    fn handle_response(&mut self, id: u64, from: Route, response: Result<Frame, StreamClosed>) {
         if let Ok(frame) = &response {
             self.client.counters.record_throttling(&frame.message);
         }
         let response = match response {
-            Ok(Frame { message: Message::Produced(produced), .. }) => ProduceResult::Acked(Produced { ..produced }),
+            Ok(Frame { message: Message::Produced(produced), .. }) => ProduceResult::Acked(produced),
             Ok(Frame { message: Message::Refused(rejection), .. }) => ProduceResult::Rejected(rejection),
             Ok(frame) => ProduceResult::Lost(format!(
                 "unexpected response: received {:?} for a Produce request",
                 frame.message.kind()
             )),
-            Err(ResponseLost(reason)) => ProduceResult::Lost(reason),
+            Err(StreamClosed(reason)) => ProduceResult::Lost(reason),
         };
 
         let rejection = match &response {

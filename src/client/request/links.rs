@@ -7,7 +7,7 @@ use crate::{
     ClientState, RequestError,
     connection::{
         cluster::RETRY_BACKOFF,
-        pipeline::{Pipeline, ResponseLost},
+        pipeline::Pipeline,
         pool::{unexpected_response, unreachable_error},
     },
 };
@@ -16,6 +16,7 @@ use highwater_protocol::{
     api::{Code, Kind, Message, Refused, ReplyAddress, SendReply},
     clock,
     types::NodeId,
+    wire::StreamClosed,
 };
 use highwater_util::retry;
 use parking_lot::Mutex;
@@ -95,14 +96,14 @@ impl ReplyLinks {
         batch: &Bytes,
     ) -> Result<(), RequestError> {
         let response = self.pipeline(client, node).await?.send(SendReply { address }.into(), vec![batch.clone()]).await;
-        match response.unwrap_or_else(|_| Err(ResponseLost("the connection has ended".into()))) {
+        match response.unwrap_or_else(|_| Err(StreamClosed("the connection has ended".into()))) {
             Ok(response) => match response.message {
                 Message::Done(_) => Ok(()),
                 Message::Refused(refused) => Err(RequestError::Refused { refused }),
                 other => Err(unexpected_response(&format!("node {node}"), "SendReply", &other)),
             },
             Err(_) if client.cluster.pool.is_closed() => Err(RequestError::Closed),
-            Err(ResponseLost(reason)) => Err(unreachable_error(&node, &reason)),
+            Err(StreamClosed(reason)) => Err(unreachable_error(&node, &reason)),
         }
     }
 

@@ -50,7 +50,7 @@ impl Worker {
     {
         let client = self.inner.clone();
         let handler = Arc::new(handler);
-        self.is_responder = true;
+        self.options.is_responder = true;
         let serving = self.run(move |request| {
             let client = client.clone();
             let handler = handler.clone();

@@ -7,10 +7,7 @@ use super::commit::REQUESTS_AT_ONCE;
 use crate::{
     Admin, ClientState, Record, RequestError, SendError, Topic,
     backup::Leader,
-    connection::{
-        pipeline::ResponseLost,
-        pool::{NodeConnection, unexpected_response, unreachable_error},
-    },
+    connection::pool::{NodeConnection, unexpected_response, unreachable_error},
     producer::{RESPONSE_TIMEOUT_MARGIN, batch_bytes_max},
 };
 use bytes::Bytes;
@@ -21,6 +18,7 @@ use highwater_protocol::{
     batch::{Batch, Builder, Producer},
     limits,
     types::{AckLevel, TopicPartition, TransactionalProducer, settings::TopicSettings},
+    wire::StreamClosed,
 };
 use highwater_util::Bug;
 use std::{
@@ -204,7 +202,7 @@ impl PartitionOutput {
             .send(produce.into(), vec![batch.clone()])
             .await;
 
-        match response.unwrap_or_else(|_| Err(ResponseLost("connection lost".into()))).map(|frame| frame.message) {
+        match response.unwrap_or_else(|_| Err(StreamClosed("connection lost".into()))).map(|frame| frame.message) {
             Ok(Message::Produced(_)) => Ok(()),
             // The leader has changed since the enlistment, or the transaction has ended. The next one tells which.
             Ok(Message::Refused(refused)) if refused.error_code() == ErrorCode::NOT_ENLISTED => {
@@ -213,7 +211,7 @@ impl PartitionOutput {
             }
             Ok(Message::Refused(refused)) => Err(RequestError::Refused { refused }),
             Ok(other) => Err(unexpected_response("the partition leader", "Produce", &other)),
-            Err(ResponseLost(reason)) => Err(unreachable_error(&connection.node(), &reason)),
+            Err(StreamClosed(reason)) => Err(unreachable_error(&connection.node(), &reason)),
         }
     }
 }

@@ -146,6 +146,8 @@ impl Grant {
                     continue;
                 };
 
+                let record =
+                    Delivery::from_stored(&topic.name, partition.partition, record, leader_epoch, leased.attempt);
                 let is_suspect = response.suspect.is_some_and(|suspect| suspect.offset == offset);
                 let job_lease = JobLease {
                     shared: shared.clone(),
@@ -153,7 +155,7 @@ impl Grant {
                     lease,
                     settle_timeout: SETTLE_TIMEOUT_MIN.max(length),
                     settlements: self.settlements.clone(),
-                    credit: Some(shared.credit.acquire(record_size(&record), is_suspect)),
+                    credit: Some(shared.credit.acquire(record.content_bytes(), is_suspect)),
                     lost: shared.leases.insert(partition, lease, route, term),
                     failures: leased.attempt.saturating_sub(1).saturating_sub(count_at(&uncharged, offset)),
                     time_limit,
@@ -161,8 +163,6 @@ impl Grant {
                     deadline: None,
                     is_delivered: false,
                 };
-                let record =
-                    Delivery::from_stored(&topic.name, partition.partition, record, leader_epoch, leased.attempt);
                 jobs.push(Job { record, lease: job_lease });
             }
         }
@@ -207,13 +207,6 @@ fn check_options(shared: &WorkerState, response: &AcquiredPartition) -> Result<(
 pub(super) fn count_at(ranges: &[(u64, u64, u32)], offset: u64) -> u32 {
     let range = ranges.get(ranges.partition_point(|(_, end, _)| *end <= offset));
     range.filter(|(first, ..)| *first <= offset).map_or(0, |(.., count)| *count)
-}
-
-/// Counts the bytes of a record's key, value and headers.
-fn record_size(record: &Record) -> usize {
-    let len = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
-    let headers: usize = record.headers.iter().map(|header| header.name.len() + len(&header.value)).sum();
-    len(&record.key) + len(&record.value) + headers
 }
 
 /// Decodes batches into a map from offset to record, each with the epoch of the leader that appended it. Undecodable

@@ -81,14 +81,12 @@ pub struct Worker {
     topics: Vec<TopicName>,
     concurrency: Option<usize>,
     has_runner: bool,
-    pub(super) is_responder: bool,
     cancels_abandoned_requests: bool,
     bytes_max: usize,
     name: Option<String>,
     timeout: Option<Duration>,
     lease: Option<Duration>,
-    is_durable: bool,
-    filter: Option<Filter>,
+    pub(super) options: AcquireOptions,
 }
 
 impl fmt::Debug for Worker {
@@ -110,14 +108,12 @@ impl Worker {
             topics: Vec::new(),
             concurrency: None,
             has_runner: false,
-            is_responder: false,
             cancels_abandoned_requests: false,
             bytes_max: BYTES_MAX_DEFAULT,
             name: None,
             timeout: None,
             lease: None,
-            is_durable: false,
-            filter: None,
+            options: AcquireOptions::default(),
         }
     }
 
@@ -165,14 +161,14 @@ impl Worker {
     /// reconnect and can be [detached](Job::detach), but the records of a crashed worker wait for the whole lease. By
     /// default, a queue in mode `any` redelivers records as soon as their worker's connection ends.
     pub fn keep_leases_on_disconnect(mut self) -> Self {
-        self.is_durable = true;
+        self.options.is_durable = true;
         self
     }
 
     /// Restricts the worker to records whose headers match the filter. The others stay in the queue for other workers;
     /// in an ordered queue, they hold back the later records of their key or partition meanwhile.
     pub fn filter(mut self, filter: Filter) -> Self {
-        self.filter = Some(filter);
+        self.options.filter = filter.to_string();
         self
     }
 
@@ -181,7 +177,7 @@ impl Worker {
     /// release 0.1.4 deliver them nevertheless. A handler is [cancelled](crate::Work#cancellation) when its requester
     /// times out.
     pub fn skip_abandoned_requests(mut self) -> Self {
-        self.is_responder = true;
+        self.options.is_responder = true;
         self.cancels_abandoned_requests = true;
         self
     }
@@ -262,12 +258,9 @@ impl Worker {
         let options = AcquireOptions {
             worker: name.chars().take(NAME_CHARS_MAX).collect(),
             lease_ms: self.lease.map_or(0, |lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)),
-            is_durable: self.is_durable,
-            is_responder: self.is_responder,
-            filter: self.filter.as_ref().map(Filter::to_string).unwrap_or_default(),
             // Durable leases may be detached, and then no longer count towards the concurrency.
-            is_serial: concurrency == 1 && !self.is_durable,
-            ..AcquireOptions::default()
+            is_serial: concurrency == 1 && !self.options.is_durable,
+            ..self.options
         };
 
         Arc::new(WorkerState {

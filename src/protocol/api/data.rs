@@ -74,7 +74,7 @@ pub struct Fetch {
     #[serde(rename = "f", default, skip_serializing_if = "String::is_empty")]
     pub filter: String,
     /// Which records of transactions to return. With a filter, only committed records are returned.
-    #[serde(rename = "i", default, skip_serializing_if = "IsolationLevel::is_unspecified")]
+    #[serde(rename = "i", default, skip_serializing_if = "super::is_default")]
     pub isolation: IsolationLevel,
     /// Whether the client copies the log: compacted batches come as they are stored, and the response has
     /// `append_times`. Older releases ignore it.
@@ -100,12 +100,6 @@ pub enum IsolationLevel {
     /// Like `Stable`, with all batches below the high watermark.
     #[serde(rename = "u")]
     Uncommitted,
-}
-
-impl IsolationLevel {
-    fn is_unspecified(&self) -> bool {
-        *self == Self::Unspecified
-    }
 }
 
 /// A partition of a [`Fetch`] or [`Subscribe`].

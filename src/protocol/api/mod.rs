@@ -62,3 +62,7 @@ pub use table::{Kind, Message};
 pub use topics::*;
 pub use transactions::*;
 pub use upgrade::*;
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -4,7 +4,7 @@
 //! limited time; the worker's verdict reports how processing went. A record is settled once it has left the queue:
 //! accepted, expired, purged, or dead (copied to the dead-letter topic).
 
-use super::Refused;
+use super::{Refused, is_default};
 use crate::{
     limits,
     types::{GroupName, TopicId, TransactionalProducer},
@@ -84,10 +84,6 @@ pub struct AcquireOptions {
     /// Leaders before release 0.1.4 ignore it.
     #[serde(rename = "rp", default, skip_serializing_if = "is_default")]
     pub is_responder: bool,
-}
-
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
-    *value == T::default()
 }
 
 /// Response to [`Acquire`]; the body holds batches with the records of all partitions, in the order of the list. A

@@ -176,9 +176,7 @@ impl TopicId {
     pub fn from_random(bytes: [u8; 16]) -> Self {
         Self(uuid::Builder::from_random_bytes(bytes).into_uuid().into_bytes())
     }
-}
 
-impl TopicId {
     /// Parses the text that `Display` writes.
     #[doc(hidden)]
     pub fn from_text(text: &str) -> Option<Self> {

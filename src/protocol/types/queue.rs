@@ -96,15 +96,6 @@ pub struct QueueSpec {
     pub dead_letter: Option<TopicName>,
 }
 
-impl TopicName {
-    /// Returns the name of the topic in which records that are scheduled for this topic wait until they are due:
-    /// `TOPIC.later`.
-    #[doc(hidden)]
-    pub fn scheduled_records_topic(&self) -> Result<Self, NameError> {
-        format!("{self}.later").parse()
-    }
-}
-
 impl QueueSpec {
     /// Dead-letter topic of this queue on `topic`.
     pub fn dead_letter_of(&self, topic: &TopicName, group: &GroupName) -> Result<TopicName, NameError> {

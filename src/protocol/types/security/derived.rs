@@ -28,6 +28,13 @@ impl GroupName {
 }
 
 impl TopicName {
+    /// Returns the name of the topic in which records that are scheduled for this topic wait until they are due:
+    /// `TOPIC.later`.
+    #[doc(hidden)]
+    pub fn scheduled_records_topic(&self) -> Result<Self, NameError> {
+        format!("{self}{SCHEDULE_SUFFIX}").parse()
+    }
+
     /// Returns the name of the topic in which transactional messages for this topic wait for their outcome.
     #[doc(hidden)]
     pub fn half_messages_topic(&self) -> Result<Self, NameError> {

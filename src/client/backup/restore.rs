@@ -7,8 +7,8 @@
 //! without the mark is one that this restore has finished.
 
 use super::{
-    BackupError, BackupProgress, BackupStage, BackupSummary, OnProgress, PARTITIONS_AT_ONCE, ProgressCounter,
-    REQUESTS_AT_ONCE, TopicSummary,
+    BackupError, BackupProgress, BackupStage, BackupSummary, PARTITIONS_AT_ONCE, ProgressCounter, REQUESTS_AT_ONCE,
+    TopicSummary,
     leader::Leader,
     manifest::SavedTopic,
     reader::Backup,
@@ -98,19 +98,10 @@ impl Admin {
         options: &RestoreOptions,
         on_progress: impl Fn(BackupProgress) + Sync,
     ) -> Result<BackupSummary, BackupError> {
-        self.restore_from_directory(directory, options, &on_progress).await
-    }
-
-    async fn restore_from_directory(
-        &self,
-        directory: &Path,
-        options: &RestoreOptions,
-        on_progress: OnProgress<'_>,
-    ) -> Result<BackupSummary, BackupError> {
         let backup = Backup::open(directory, &options.keys).await?;
         let cluster = StateCopier(self, Copier::Backup).export_cluster(Some(Vec::new())).await?;
         let (targets, skipped_topics) = self.plan_restore(&backup, options, &cluster).await?;
-        backup.verify(on_progress).await?;
+        backup.verify(&on_progress).await?;
 
         let imports_state = cluster.feature_level >= limits::STATE_COPIES_SINCE;
         let mut warnings = BTreeSet::from_iter(backup.summary.warnings.iter().cloned());
@@ -127,7 +118,7 @@ impl Admin {
         }
 
         let records = targets.iter().map(|target| target.saved.records()).fold(0, u64::saturating_add);
-        let progress = ProgressCounter::new(BackupStage::Restoring, records, on_progress);
+        let progress = ProgressCounter::new(BackupStage::Restoring, records, &on_progress);
         for (target, id) in targets.iter().rev().zip(ids) {
             self.restore_partitions(&backup, target, id, imports_state, &progress).await?;
             self.restore_queues(target, id).await?;

@@ -59,7 +59,7 @@ impl Admin {
         directory: &Path,
         on_progress: impl Fn(BackupProgress) + Sync,
     ) -> Result<BackupSummary, BackupError> {
-        self.backup_to_directory(topic, directory, &None, &on_progress).await
+        self.backup_topic_encrypted(topic, directory, &EncryptionKeys::default(), on_progress).await
     }
 
     /// Like [`backup_topic`](Self::backup_topic), and encrypts all files with the first of `keys`, if there is one.
@@ -74,16 +74,7 @@ impl Admin {
         on_progress: impl Fn(BackupProgress) + Sync,
     ) -> Result<BackupSummary, BackupError> {
         let key = keys.ids().next().map(|id| (keys.clone(), id));
-        self.backup_to_directory(topic, directory, &key, &on_progress).await
-    }
 
-    async fn backup_to_directory(
-        &self,
-        topic: &TopicName,
-        directory: &Path,
-        key: &BackupKey,
-        on_progress: OnProgress<'_>,
-    ) -> Result<BackupSummary, BackupError> {
         check_empty(directory).await?;
         let created_ms = self.client().host.now_ms();
         let (topics, skipped_topics) = self.capture(topic).await?;
@@ -103,7 +94,7 @@ impl Admin {
         }
         files.push(PARTIAL_MANIFEST_FILE.to_owned());
 
-        let written = self.write_backup(topics, created_ms, directory, key, on_progress).await;
+        let written = self.write_backup(topics, created_ms, directory, &key, &on_progress).await;
         if written.is_err() {
             for file in files {
                 // The first error is the one to report.

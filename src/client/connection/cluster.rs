@@ -12,7 +12,7 @@
 
 use super::{
     deadline::SLOW_LINK_ALLOWANCE,
-    pool::{ConnectionPool, NodeConnection, is_retriable, lock, unreachable_error},
+    pool::{ConnectionPool, NodeConnection, is_retriable, unreachable_error},
     refresher::{METADATA_LONG_POLL_TIMEOUT, refresh_task},
 };
 use crate::{
@@ -203,14 +203,14 @@ struct LookupGuard<'a>(&'a Cluster, &'a TopicName);
 
 impl<'a> LookupGuard<'a> {
     fn new(cluster: &'a Cluster, name: &'a TopicName) -> Self {
-        *lock(&cluster.cache).pending_lookups.entry(name.clone()).or_default() += 1;
+        *cluster.cache.lock().pending_lookups.entry(name.clone()).or_default() += 1;
         Self(cluster, name)
     }
 }
 
 impl Drop for LookupGuard<'_> {
     fn drop(&mut self) {
-        let mut cache = lock(&self.0.cache);
+        let mut cache = self.0.cache.lock();
         if let Some(count) = cache.pending_lookups.get_mut(self.1) {
             *count -= 1;
             if *count == 0 {
@@ -294,24 +294,24 @@ impl Cluster {
     /// Returns the leader that requests for the partition go to now; `None` while no leader is known, or the known one
     /// is banned.
     pub(crate) fn route(&self, partition: TopicPartition) -> Option<Route> {
-        lock(&self.cache).routes.get(&partition).and_then(PartitionRoute::route)
+        self.cache.lock().routes.get(&partition).and_then(PartitionRoute::route)
     }
 
     /// Whether requests for the partition go to this leader as retries: it rejected one before, and its ban expired
     /// while no other leader was known.
     pub(crate) fn is_retry_after_leader_ban(&self, partition: TopicPartition, route: Route) -> bool {
-        lock(&self.cache).routes.get(&partition).is_some_and(|entry| entry.is_retry_after_leader_ban(route))
+        self.cache.lock().routes.get(&partition).is_some_and(|entry| entry.is_retry_after_leader_ban(route))
     }
 
     /// Whether the topic exists, according to the newest metadata that this client has seen.
     pub(crate) fn has_topic(&self, topic: TopicId) -> bool {
-        lock(&self.cache).has_topic(topic)
+        self.cache.lock().has_topic(topic)
     }
 
     /// Returns the error to report for a partition that is deleted, or offline (a majority of its replicas is
     /// damaged). Returns `None` for a partition that is only between two leaders, where waiting helps.
     pub(crate) fn unavailable_error(&self, partition: TopicPartition) -> Option<Refused> {
-        let cache = lock(&self.cache);
+        let cache = self.cache.lock();
         if !cache.routes.contains_key(&partition) && !cache.has_topic(partition.topic) {
             let message = format!("topic {} was deleted, or this client may no longer describe it", partition.topic);
             return Some(Refused::new(Code::UnknownTopic, message));
@@ -326,7 +326,7 @@ impl Cluster {
     /// leader is known, and follows the rejection's leader hint if it has one.
     pub(crate) fn handle_rejection(&self, partition: TopicPartition, leader: Route, rejection: &Refused) {
         let changed = {
-            let mut cache = lock(&self.cache);
+            let mut cache = self.cache.lock();
             // Without an entry the topic is deleted, and there is nothing to learn.
             cache.routes.get_mut(&partition).is_some_and(|entry| {
                 entry.ban_leader(leader, rejection.code);
@@ -349,7 +349,7 @@ impl Cluster {
     /// again.
     pub(crate) fn request_refresh(&self) {
         self.refresh_requests.fetch_add(1, Relaxed);
-        *lock(&self.watch_until) = Some(clock::now() + METADATA_LONG_POLL_TIMEOUT);
+        *self.watch_until.lock() = Some(clock::now() + METADATA_LONG_POLL_TIMEOUT);
         // A full channel means that a refresh is already due.
         let _ = self.wake.try_send(());
     }
@@ -388,7 +388,7 @@ impl Cluster {
         // A lone lookup of a further topic asks for that topic only, so that its cost does not grow with the number of
         // known topics. Concurrent lookups and retries share the refresher's requests.
         let mut is_alone = {
-            let cache = lock(&self.cache);
+            let cache = self.cache.lock();
             cache.pending_lookups.is_empty() && !cache.tracked_topics.is_empty()
         };
         let _guard = LookupGuard::new(self, name);
@@ -432,19 +432,19 @@ impl Cluster {
     }
 
     pub(crate) fn cached_topic(&self, name: &TopicName) -> Option<Arc<Topic>> {
-        lock(&self.cache).topics.get(name).cloned()
+        self.cache.lock().topics.get(name).cloned()
     }
 
     /// Keeps the metadata of this topic up to date from now on.
     pub(crate) fn track_topic(&self, name: &TopicName) {
-        if lock(&self.cache).tracked_topics.insert(name.clone()) {
+        if self.cache.lock().tracked_topics.insert(name.clone()) {
             self.request_immediate_refresh();
         }
     }
 
     /// Returns the partitions of the topic that currently have a usable leader.
     pub(crate) fn partitions_with_leader(&self, topic: &Topic) -> Vec<u32> {
-        let cache = lock(&self.cache);
+        let cache = self.cache.lock();
         let has_leader = |p: &u32| {
             let partition = TopicPartition { topic: topic.id, partition: *p };
             cache.routes.get(&partition).and_then(PartitionRoute::route).is_some()
@@ -487,7 +487,7 @@ impl Cluster {
             }
 
             // The only node that this client knows may be isolated, but it can name the others.
-            if matches!(error, RequestError::Refused { .. }) && lock(&self.cache).nodes.is_empty() {
+            if matches!(error, RequestError::Refused { .. }) && self.cache.lock().nodes.is_empty() {
                 self.request_refresh();
             }
             tokio::time::sleep(backoff.next_delay()).await;
@@ -509,7 +509,7 @@ impl Cluster {
 
     /// Returns the version of the newest metadata that this client has seen.
     pub(crate) fn version(&self) -> u64 {
-        lock(&self.cache).version
+        self.cache.lock().version
     }
 
     /// Sends a hedged request: tries one more node after each `hedge_delay` or failure, and returns the first response.
@@ -612,7 +612,7 @@ impl Cluster {
     /// Returns the topics that a metadata request should name, and the last value of each node's metadata change
     /// counter.
     pub(crate) fn metadata_request_params(&self) -> (Vec<TopicName>, BTreeMap<NodeId, u64>) {
-        let cache = lock(&self.cache);
+        let cache = self.cache.lock();
         (
             cache.tracked_topics.iter().chain(cache.pending_lookups.keys()).cloned().collect(),
             cache.change_counts.clone(),
@@ -621,7 +621,7 @@ impl Cluster {
 
     /// Merges a node's metadata into the cached view; returns whether any of it was new.
     pub(crate) fn merge_metadata(&self, from: NodeId, response: MetadataAnswer, requested: &[TopicName]) -> bool {
-        lock(&self.cache).change_counts.insert(from, response.change_count);
+        self.cache.lock().change_counts.insert(from, response.change_count);
         self.merge_topics(response, requested)
     }
 
@@ -631,7 +631,7 @@ impl Cluster {
         let mut leader_changes = 0;
 
         let (changed, nodes) = {
-            let mut cache = lock(&self.cache);
+            let mut cache = self.cache.lock();
             let is_current = response.version >= cache.version;
             let mut changed = response.version > cache.version;
             if is_current {
@@ -698,7 +698,7 @@ impl Cluster {
 
     /// Returns the nodes, with the addresses at which clients reach them.
     pub(crate) fn nodes(&self) -> BTreeMap<NodeId, String> {
-        lock(&self.cache).nodes.clone()
+        self.cache.lock().nodes.clone()
     }
 
     /// Waits for a node's response, and fails early once other nodes lead all these partitions. Refreshes metadata

@@ -7,10 +7,7 @@
 //! - a pipeline that gets no response times out, but not because the network is slow: the time counts from its last
 //!   response, and while the node is [working](super::deadline), the connection's bytes in flight extend it.
 
-use super::{
-    deadline::{Deadline, Liveness},
-    pool::lock,
-};
+use super::deadline::{Deadline, Liveness};
 use bytes::Bytes;
 use highwater_protocol::{
     api::Message,
@@ -77,7 +74,7 @@ impl Pipeline {
                         reason = write_requests(sender, requests, &state, &request_sent, &driver_in_flight_bytes) => reason,
                         reason = wait_for_timeout(&liveness, &state, &request_sent, response_timeout, &driver_in_flight_bytes) => reason,
                     };
-                    lock(&state).fail_all(&reason);
+                    state.lock().fail_all(&reason);
                     reason
                 }
             };
@@ -142,15 +139,15 @@ async fn write_requests(
     let mut batch = Vec::new();
     loop {
         if requests.recv_many(&mut batch, REQUESTS_PER_WRITE_MAX).await == 0 {
-            lock(state).queue_closed = true;
-            if lock(state).in_flight.is_empty() {
+            state.lock().queue_closed = true;
+            if state.lock().in_flight.is_empty() {
                 return "pipeline no longer in use".into();
             }
             return std::future::pending().await;
         }
 
         let frames = {
-            let mut state = lock(state);
+            let mut state = state.lock();
             if state.in_flight.is_empty() {
                 state.last_progress = Some((clock::now(), in_flight_bytes.load(Relaxed)));
                 request_sent.notify_one();
@@ -184,7 +181,7 @@ async fn read_responses(
         };
         liveness.record_response(&frame.message);
 
-        let mut state = lock(state);
+        let mut state = state.lock();
         state.last_progress = Some((clock::now(), in_flight_bytes.load(Relaxed)));
         match state.in_flight.pop_front() {
             Some(InFlightRequest { correlation, bytes, responder }) if correlation == frame.correlation_id => {
@@ -235,7 +232,7 @@ async fn wait_for_timeout(
     in_flight_bytes: &AtomicUsize,
 ) -> String {
     let current_wait = || {
-        let state = lock(state);
+        let state = state.lock();
         state.last_progress.filter(|_| !state.in_flight.is_empty())
     };
     loop {

@@ -31,7 +31,7 @@ use highwater_protocol::{
     wire::{Connection, Frame, FrameReceiver, FrameStream, StreamClosed},
 };
 use highwater_util::{Backoff, Bug};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
@@ -65,10 +65,6 @@ const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Durat
 const PASSWORD_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(120));
 /// Number of consecutive requests without a response after which a connection counts as broken.
 const CONSECUTIVE_TIMEOUTS_MAX: u32 = 2;
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
 
 /// Connections to all nodes.
 pub(crate) struct ConnectionPool {
@@ -150,7 +146,7 @@ impl ConnectionPool {
         peer: &Peer,
         connection: Arc<NodeConnection>,
     ) -> Result<Arc<NodeConnection>, RequestError> {
-        let mut current = lock(&peer.connection);
+        let mut current = peer.connection.lock();
         if self.is_closed() {
             connection.close();
             return Err(RequestError::Closed);
@@ -168,7 +164,7 @@ impl ConnectionPool {
         for (node, address) in nodes {
             let peer = self.get_or_insert_peer(*node, address);
             if !address.is_empty() {
-                address.clone_into(&mut lock(&peer.address));
+                address.clone_into(&mut peer.address.lock());
             }
         }
     }
@@ -176,7 +172,7 @@ impl ConnectionPool {
     /// Forgets the nodes that are not among `nodes`: they were removed from the cluster. Requests in flight keep their
     /// connections.
     pub(crate) fn retain_nodes(&self, nodes: &BTreeMap<NodeId, String>) {
-        lock(&self.peers).retain(|node, _| nodes.contains_key(node));
+        self.peers.lock().retain(|node, _| nodes.contains_key(node));
     }
 
     /// Returns the connection to a node, and dials it when there is none.
@@ -185,7 +181,7 @@ impl ConnectionPool {
             return Err(RequestError::Closed);
         }
 
-        let peer = lock(&self.peers).get(&node).cloned();
+        let peer = self.peers.lock().get(&node).cloned();
         let peer = peer.ok_or_else(|| unreachable_error(&node, "its address is unknown"))?;
         if let Some(connection) = peer.usable_connection() {
             return Ok(connection);
@@ -211,7 +207,7 @@ impl ConnectionPool {
             return Err(failure.error.clone());
         }
 
-        let address = lock(&peer.address).clone();
+        let address = peer.address.lock().clone();
         match self.dial(Some(node), &address).await {
             Ok(connection) => {
                 *state = None;
@@ -232,7 +228,7 @@ impl ConnectionPool {
 
     /// Returns all known nodes, those with a working connection first.
     pub(crate) fn nodes(&self) -> Vec<NodeId> {
-        let peers = lock(&self.peers);
+        let peers = self.peers.lock();
         let (connected, others): (Vec<_>, Vec<_>) = peers.values().partition(|peer| peer.usable_connection().is_some());
         connected.iter().chain(&others).map(|peer| peer.node).collect()
     }
@@ -240,7 +236,7 @@ impl ConnectionPool {
     /// Returns the earliest and the latest time on the wall clocks of this client and its nodes, in milliseconds.
     pub(crate) fn clock_range_ms(&self) -> (i64, i64) {
         let own = self.host.now_ms();
-        let peers = lock(&self.peers);
+        let peers = self.peers.lock();
         let times = peers.values().filter_map(|peer| peer.usable_connection()?.now_ms());
         times.fold((own, own), |(earliest, latest), time| (earliest.min(time), latest.max(time)))
     }
@@ -249,8 +245,8 @@ impl ConnectionPool {
     pub(crate) fn close(&self) {
         self.connectivity.close();
         self.closed.send_replace(true);
-        for peer in lock(&self.peers).values() {
-            if let Some(connection) = lock(&peer.connection).take() {
+        for peer in self.peers.lock().values() {
+            if let Some(connection) = peer.connection.lock().take() {
                 connection.close();
             }
         }
@@ -278,7 +274,7 @@ impl ConnectionPool {
             let dial_state = Default::default();
             Arc::new(Peer { node, address, connection, dial_state })
         };
-        lock(&self.peers).entry(node).or_insert_with(new_peer).clone()
+        self.peers.lock().entry(node).or_insert_with(new_peer).clone()
     }
 
     async fn dial(&self, node: Option<NodeId>, address: &str) -> Result<Arc<NodeConnection>, RequestError> {
@@ -310,7 +306,7 @@ impl ConnectionPool {
         let (timeout, allowance) =
             self.link.fixed.dial.map_or((DIAL_TIMEOUT, SLOW_LINK_ALLOWANCE), |fixed| (fixed, Duration::ZERO));
         // Before the first connection, nothing can have shown that the link is slow, and no failover is held up.
-        let may_be_slow = is_remote(address) && lock(&self.peers).is_empty();
+        let may_be_slow = is_remote(address) && self.peers.lock().is_empty();
         let waited = timeout + extra + if may_be_slow { allowance } else { Duration::ZERO };
         self.link
             .timeout(waited, allowance, step)
@@ -319,12 +315,12 @@ impl ConnectionPool {
     }
 
     fn recent_password_rejection(&self, address: &str) -> Option<RequestError> {
-        let rejections = lock(self.password_rejections.as_ref()?);
+        let rejections = self.password_rejections.as_ref()?.lock();
         rejections.get(address).filter(|it| it.retry_at > clock::now()).map(|it| it.error.clone())
     }
 
     fn record_login(&self, address: &str, error: Option<&RequestError>) {
-        let Some(mut rejections) = self.password_rejections.as_ref().map(lock) else { return };
+        let Some(mut rejections) = self.password_rejections.as_ref().map(Mutex::lock) else { return };
         match error {
             None => drop(rejections.remove(address)),
             Some(error) if error.error_code() == Some(ErrorCode::LOGIN_FAILED) => {
@@ -406,7 +402,7 @@ impl ConnectionPool {
 
 impl Peer {
     fn usable_connection(&self) -> Option<Arc<NodeConnection>> {
-        lock(&self.connection).as_ref().filter(|connection| !connection.is_broken()).cloned()
+        self.connection.lock().as_ref().filter(|connection| !connection.is_broken()).cloned()
     }
 }
 
@@ -534,7 +530,7 @@ impl NodeConnection {
     }
 
     async fn acquire_stream(&self) -> Result<FrameStream, StreamClosed> {
-        let idle = lock(&self.idle_streams).pop();
+        let idle = self.idle_streams.lock().pop();
         match idle {
             Some(stream) => Ok(stream),
             None => self.connection.open().await,
@@ -560,7 +556,7 @@ impl NodeConnection {
                 return Ok(None);
             }
         };
-        let mut idle = lock(&self.idle_streams);
+        let mut idle = self.idle_streams.lock();
         if idle.len() < IDLE_STREAMS_MAX {
             idle.push(stream);
         }
@@ -575,7 +571,7 @@ impl NodeConnection {
     /// Returns the pipeline for produce requests that `key` maps to, and starts it if needed. `response_timeout` is the
     /// time that the node has to respond.
     pub(crate) fn pipeline(self: &Arc<Self>, key: usize, response_timeout: Duration) -> Pipeline {
-        let mut pipelines = lock(&self.pipelines);
+        let mut pipelines = self.pipelines.lock();
         if let Some(pipeline) = pipelines.get(&(key % PIPELINES_MAX)).filter(|pipeline| !pipeline.is_closed()) {
             return pipeline.clone();
         }

@@ -11,7 +11,7 @@ use super::{
     cluster::{Cluster, HEDGE_DELAY, RETRY_BACKOFF, RETRY_DELAY_MAX, RequestTarget},
     events::PROBE_INTERVAL,
     login::login_rejection,
-    pool::{lock, unreachable_error},
+    pool::unreachable_error,
     requests::TypedRequest as _,
 };
 use crate::error::RequestError;
@@ -207,7 +207,7 @@ async fn run_refresh_loop(cluster: &Weak<Cluster>, mut wake_receiver: mpsc::Rece
         };
 
         cluster.last_refresh.send_replace((ticket, last_error));
-        keep_watching = lock(&cluster.watch_until).is_some_and(|until| clock::now() < until);
+        keep_watching = cluster.watch_until.lock().is_some_and(|until| clock::now() < until);
         drop(cluster);
 
         tokio::time::sleep(backoff.peek()).await;

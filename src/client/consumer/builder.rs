@@ -7,7 +7,7 @@ use super::{
     fetcher::{FETCH_CAPACITY_MIN, Fetcher},
     member::Membership,
 };
-use crate::{ClientState, ConsumeError, connection::pool::lock, shutdown::Phase};
+use crate::{ClientState, ConsumeError, shutdown::Phase};
 use futures_util::FutureExt as _;
 use highwater_protocol::{
     Error, ErrorKind,
@@ -178,7 +178,7 @@ impl Builder {
             if partition >= topic.partitions {
                 return Err(ConsumeError::UnknownPartition { topic: name, partition });
             }
-            lock(&shared.cursors).add(TopicPartition { topic: topic.id, partition }, name, from);
+            shared.cursors.lock().add(TopicPartition { topic: topic.id, partition }, name, from);
         }
 
         Ok(start_fetching(shared))
@@ -208,7 +208,7 @@ impl Builder {
 
         let shared = Arc::new(ConsumerState::new(self.inner, self.options, topics, None));
         for topic in &shared.followed_topics {
-            let mut cursors = lock(&shared.cursors);
+            let mut cursors = shared.cursors.lock();
             for partition in 0..topic.partitions {
                 cursors.add(TopicPartition { topic: topic.id, partition }, topic.name.clone(), from);
             }

@@ -6,10 +6,7 @@
 
 use crate::{
     ClientState, RequestError,
-    connection::{
-        pool::{is_retriable, lock},
-        requests::TypedRequest as _,
-    },
+    connection::{pool::is_retriable, requests::TypedRequest as _},
 };
 use highwater_protocol::{
     api::{Code, FindGroup, Message},
@@ -44,7 +41,7 @@ impl Coordinator {
 
     /// Returns the node that the coordinator was found on, unless a request to it has failed since.
     pub(super) fn node(&self) -> Option<NodeId> {
-        *lock(&self.node)
+        *self.node.lock()
     }
 
     /// Sends an idempotent request to the coordinator, and retries transient failures until the request timeout.
@@ -58,7 +55,7 @@ impl Coordinator {
         let started = clock::now();
         let waited = inner.cluster.pool.link.response_time_max();
         let timed_out = |_| {
-            *lock(&self.node) = None;
+            *self.node.lock() = None;
             RequestError::TimedOut { node: format!("the coordinator of consumer group {}", self.group), waited }
         };
 
@@ -86,7 +83,7 @@ impl Coordinator {
             Some(coordinator) => coordinator,
             None => self.find_coordinator(inner).await?,
         };
-        *lock(&self.node) = Some(coordinator);
+        *self.node.lock() = Some(coordinator);
 
         let call = inner.cluster.call(coordinator, message, max_wait + margin);
         let response = tokio::select! {
@@ -99,7 +96,7 @@ impl Coordinator {
         };
 
         if response.as_ref().is_err_and(is_transient) {
-            *lock(&self.node) = None;
+            *self.node.lock() = None;
         }
         response
     }

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     LIST_OFFSETS_TIMEOUT, RequestError,
-    connection::{cluster::Route, pool::lock, requests::TypedRequest},
+    connection::{cluster::Route, requests::TypedRequest},
     stats::Counters,
 };
 use futures_util::{
@@ -159,7 +159,7 @@ impl Fetcher {
         let now = clock::now();
         let next_discovery_at = self.discover_partitions(now);
 
-        let cursors = lock(&self.shared.cursors);
+        let cursors = self.shared.cursors.lock();
         // The mode is read under the cursors' lock, as a change of mode also resets their fetch positions.
         let mode = self.shared.mode()?;
         let (targets, next_fetch_at) = cursors.due_fetches(now);
@@ -233,7 +233,7 @@ impl Fetcher {
         let cluster = &self.shared.inner.cluster;
         for topic in &self.shared.followed_topics {
             let Some(known) = cluster.cached_topic(&topic.name).filter(|known| known.id == topic.id) else { continue };
-            let mut cursors = lock(&self.shared.cursors);
+            let mut cursors = self.shared.cursors.lock();
             for partition in topic.partitions..known.partitions {
                 let partition = TopicPartition { topic: topic.id, partition };
                 if !cursors.contains(partition) {
@@ -328,7 +328,7 @@ impl Fetcher {
     fn fetch_capacity(&self, node_count: usize, is_second: bool) -> usize {
         let options = &self.shared.options;
         let reserved: usize = self.fetches.values().map(|in_flight| in_flight.reserved_bytes).sum();
-        let free = options.prefetch_bytes.saturating_sub(lock(&self.shared.cursors).deliverable_bytes());
+        let free = options.prefetch_bytes.saturating_sub(self.shared.cursors.lock().deliverable_bytes());
         let capacity = free.saturating_sub(reserved).min(options.fetch_bytes_max);
         let capacity = if is_second { capacity.max(free.min(FETCH_CAPACITY_MIN)) } else { capacity };
         capacity.min(options.prefetch_bytes / node_count)
@@ -506,7 +506,7 @@ impl Fetcher {
                     self.shared.handle_rejection(target, route, RejectionOffsets::from(&response), rejected)
                 }
                 None => {
-                    let buffered = lock(&self.shared.cursors).buffer_records(target, &response, batches, 0, None);
+                    let buffered = self.shared.cursors.lock().buffer_records(target, &response, batches, 0, None);
                     if let Err(error) = buffered {
                         self.shared.report_error(error);
                     }
@@ -522,7 +522,7 @@ impl Fetcher {
             match result.error {
                 None => {
                     self.shared.clear_rejection(target.partition);
-                    lock(&self.shared.cursors).apply_resolved_offset(target.partition, target.version, result.offset);
+                    self.shared.cursors.lock().apply_resolved_offset(target.partition, target.version, result.offset);
                 }
                 Some(rejection) => {
                     let offsets = RejectionOffsets { nearest: result.offset, high_watermark: None };

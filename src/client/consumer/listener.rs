@@ -4,7 +4,6 @@
 use super::{Consumer, QUEUED_ERRORS_MAX, cursors::CommitScope};
 use crate::{
     ConsumeError, Delivery, RecordId,
-    connection::pool::lock,
     runner::{Claim, Runner},
     stats::Counters,
 };
@@ -133,12 +132,12 @@ impl Listening {
 
     /// Number of records that were sent to this listener and are not handled yet.
     pub fn held(&self) -> u32 {
-        lock(&self.shared.ledgers).as_ref().map_or(0, |ledgers| ledgers.records.unhandled_record_credit())
+        self.shared.ledgers.lock().as_ref().map_or(0, |ledgers| ledgers.records.unhandled_record_credit())
     }
 
     /// Lists the partitions that are consumed now, as topic name and partition number.
     pub fn assignment(&self) -> Vec<(highwater_protocol::types::TopicName, u32)> {
-        lock(&self.shared.cursors).assignment()
+        self.shared.cursors.lock().assignment()
     }
 }
 
@@ -239,28 +238,28 @@ async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
 
 impl super::ConsumerState {
     pub(super) fn add_subscription_to_credit_ledgers(&self, subscription_id: u64) {
-        if let Some(ledgers) = &mut *lock(&self.ledgers) {
+        if let Some(ledgers) = &mut *self.ledgers.lock() {
             ledgers.records.open_subscription(subscription_id);
             ledgers.bytes.open_subscription(subscription_id);
         }
     }
 
     pub(super) fn close_subscription_in_credit_ledgers(&self, subscription_id: u64) {
-        if let Some(ledgers) = &mut *lock(&self.ledgers) {
+        if let Some(ledgers) = &mut *self.ledgers.lock() {
             ledgers.records.close_subscription(subscription_id);
             ledgers.bytes.close_subscription(subscription_id);
         }
     }
 
     pub(super) fn charge_credit_for_received_records(&self, subscription_id: u64, records: u32, bytes: u32) {
-        if let Some(ledgers) = &mut *lock(&self.ledgers) {
+        if let Some(ledgers) = &mut *self.ledgers.lock() {
             ledgers.records.record_received(subscription_id, records);
             ledgers.bytes.record_received(subscription_id, bytes);
         }
     }
 
     pub(super) fn free_credit_for_handled_records(&self, subscription_id: u64, records: u32, bytes: u32) {
-        if let Some(ledgers) = &mut *lock(&self.ledgers) {
+        if let Some(ledgers) = &mut *self.ledgers.lock() {
             ledgers.records.record_handled(subscription_id, records);
             ledgers.bytes.record_handled(subscription_id, bytes);
         }
@@ -268,7 +267,7 @@ impl super::ConsumerState {
     }
 
     pub(super) fn find_idle_subscription_with_excess_credit(&self) -> Option<u64> {
-        let ledgers = lock(&self.ledgers);
+        let ledgers = self.ledgers.lock();
         let ledgers = ledgers.as_ref()?;
         ledgers
             .records
@@ -278,14 +277,14 @@ impl super::ConsumerState {
 
     /// Frees the credit of handled or dropped records in the ledgers, and wakes the fetching task to grant it again.
     pub(super) fn release_freed_credit(&self) {
-        let freed = lock(&self.cursors).take_freed_credit();
+        let freed = self.cursors.lock().take_freed_credit();
         for (subscription_id, (records, bytes)) in freed {
             self.free_credit_for_handled_records(subscription_id, records, bytes);
         }
     }
 
     pub(super) fn grant_credit(&self, subscriptions: &BTreeMap<u64, super::push::Subscription>) {
-        let Some(ledgers) = &mut *lock(&self.ledgers) else { return };
+        let Some(ledgers) = &mut *self.ledgers.lock() else { return };
 
         let mut grants: BTreeMap<u64, (u32, u32)> = BTreeMap::new();
         for (subscription_id, records) in ledgers.records.grant_available() {

@@ -26,11 +26,7 @@ use super::{
     coordinator::{Coordinator, RETRY_BACKOFF, is_transient},
     cursors::{CommitScope, StartPosition},
 };
-use crate::{
-    ConsumeError, RequestError,
-    connection::{pool::lock, requests::TypedRequest as _},
-    stats::Counters,
-};
+use crate::{ConsumeError, RequestError, connection::requests::TypedRequest as _, stats::Counters};
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesUnordered};
 use highwater_protocol::{
     api::{
@@ -116,8 +112,8 @@ impl InactivityTracker {
     fn inactive_for(&mut self, shared: &ConsumerState) -> Duration {
         // An application that has never polled also counts as stalled if it holds partitions.
         let has_work = match shared.mode() {
-            Some(_) => lock(&shared.cursors).has_pending_records(),
-            None => !lock(&shared.cursors).partitions().is_empty(),
+            Some(_) => shared.cursors.lock().has_pending_records(),
+            None => !shared.cursors.lock().partitions().is_empty(),
         };
 
         let activity_count = shared.activity_count.load(Relaxed);
@@ -172,7 +168,7 @@ impl Membership {
 
     /// Id of this member, once it has joined.
     pub(super) fn member_id(&self) -> Option<MemberId> {
-        lock(&self.state).joined.then(|| self.member_id.clone())
+        self.state.lock().joined.then(|| self.member_id.clone())
     }
 
     pub(super) fn group(&self) -> &GroupName {
@@ -185,13 +181,13 @@ impl Membership {
     }
 
     pub(super) fn generation(&self) -> Generation {
-        lock(&self.state).generation
+        self.state.lock().generation
     }
 
     /// Records that the coordinator responded to a request that was sent at `sent_at`: the session counts as renewed
     /// from that time on.
     fn renew_session(&self, sent_at: Instant) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.session_renewed_at = state.session_renewed_at.max(sent_at);
     }
 
@@ -214,7 +210,7 @@ impl Membership {
         let Joined { start, session_timeout_ms: session_ms, .. } = Join::response_from(COORDINATOR, frame.message)?;
         Counters::increment(&shared.inner.counters.joins);
 
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.joined = true;
         state.start = self.start.unwrap_or(StartPosition::Default(start));
         state.generation = Generation::default();
@@ -266,13 +262,13 @@ impl Membership {
         // before leaving.
         let committed = self.commit(shared, scope, if self.auto_commit { None } else { Some(&[]) }).await;
 
-        if lock(&shared.cursors).has_uncommitted_deliveries(|_| true) {
+        if shared.cursors.lock().has_uncommitted_deliveries(|_| true) {
             // Without this report the next owner could not mark records as redelivered.
             self.report_delivered_offsets(shared).await?;
         }
 
         // A handler that has outlasted a shutdown keeps its partition until the session ends, when its process has too.
-        if !(shared.is_closed() && lock(&shared.cursors).is_handling()) {
+        if !(shared.is_closed() && shared.cursors.lock().is_handling()) {
             self.leave(shared).await?;
         }
         committed
@@ -285,13 +281,13 @@ impl Membership {
 
         loop {
             // A stalled application gets at least a session timeout, like a process that has died.
-            if inactivity.inactive_for(shared) >= self.process_time_max.max(lock(&self.state).session_timeout) {
+            if inactivity.inactive_for(shared) >= self.process_time_max.max(self.state.lock().session_timeout) {
                 self.suspend_until_active(shared, inactivity.activity_count).await;
                 inactivity = InactivityTracker::new(shared);
             }
 
             // A coordinator that was restarted may have a different session timeout.
-            let max_wait = (lock(&self.state).session_timeout / HEARTBEATS_PER_SESSION).min(HEARTBEAT_WAIT_MAX);
+            let max_wait = (self.state.lock().session_timeout / HEARTBEATS_PER_SESSION).min(HEARTBEAT_WAIT_MAX);
             self.release_revoked_partitions(shared).await;
             match self.send_heartbeat(shared, wait_override.unwrap_or(max_wait)).await {
                 Ok(Some(response)) => {
@@ -306,7 +302,7 @@ impl Membership {
                     if matches!(rejection.code, Code::UnknownMember | Code::UnknownGroup) =>
                 {
                     // The session has expired: other members may own all partitions by now.
-                    if !lock(&shared.cursors).partitions().is_empty() {
+                    if !shared.cursors.lock().partitions().is_empty() {
                         tracing::warn!(group = %self.group, "session expired; rejoining at the committed offsets");
                     }
                     shared.release_all_partitions();
@@ -345,7 +341,7 @@ impl Membership {
         let mut coordinator = None;
         let mut earliest = clock::now();
         loop {
-            let MemberState { session_timeout, session_renewed_at, .. } = *lock(&self.state);
+            let MemberState { session_timeout, session_renewed_at, .. } = *self.state.lock();
             let (now, due_at) = (clock::now(), earliest.max(session_renewed_at + session_timeout / 2));
             coordinator = self.coordinator.node().or(coordinator);
             if now < due_at {
@@ -384,7 +380,7 @@ impl Membership {
         }
 
         // A coordinator that was not reached still knows the member, and has to send its assignment again.
-        lock(&self.state).generation = Generation::default();
+        self.state.lock().generation = Generation::default();
         self.suspended.store(false, Relaxed);
     }
 
@@ -395,7 +391,7 @@ impl Membership {
             self.start_offsets_ready.notified().await;
             let mut backoff = RETRY_BACKOFF;
             loop {
-                let offsets = lock(&shared.cursors).unconfirmed_start_offsets();
+                let offsets = shared.cursors.lock().unconfirmed_start_offsets();
                 if offsets.is_empty() {
                     break;
                 }
@@ -403,7 +399,7 @@ impl Membership {
                 if let Err(error) = self.store_start_offsets(shared, offsets).await {
                     tracing::debug!(group = %self.group, %error, "failed to store start offsets; retrying");
                 }
-                if lock(&shared.cursors).unconfirmed_start_offsets().is_empty() {
+                if shared.cursors.lock().unconfirmed_start_offsets().is_empty() {
                     break;
                 }
 
@@ -423,7 +419,7 @@ impl Membership {
         let Started { offsets } = Start::response_from(COORDINATOR, frame.message)?;
         self.renew_session(sent_at);
 
-        let mut cursors = lock(&shared.cursors);
+        let mut cursors = shared.cursors.lock();
         offsets.iter().for_each(|start| cursors.confirm_start_offset(start));
         drop(cursors);
 
@@ -434,7 +430,7 @@ impl Membership {
     /// Whether other members may have the partitions by now: this one is leaving because its application has stalled,
     /// or a whole session timeout has passed without a response from the coordinator.
     pub(super) fn may_have_lost_partitions(&self) -> bool {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         self.is_suspended() || state.session_renewed_at.elapsed() >= state.session_timeout
     }
 
@@ -453,7 +449,7 @@ impl Membership {
             group: self.group.clone(),
             member: self.member_id.clone(),
             generation: self.generation(),
-            owned: lock(&shared.cursors).owned_partitions(),
+            owned: shared.cursors.lock().owned_partitions(),
             wait_ms: u32::try_from(max_wait.as_millis()).unwrap_or(u32::MAX),
         }
     }
@@ -468,7 +464,7 @@ impl Membership {
         let heartbeat = self.build_heartbeat(shared, max_wait);
         let sent_at = clock::now();
         let release_deadline =
-            lock(&shared.cursors).has_revoked_partitions().then_some(sent_at + self.process_time_max);
+            shared.cursors.lock().has_revoked_partitions().then_some(sent_at + self.process_time_max);
 
         let response = tokio::select! {
             biased;
@@ -483,7 +479,7 @@ impl Membership {
 
     fn apply_assignment(&self, shared: &ConsumerState, response: &HeartbeatAnswer) {
         let start = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if response.generation < state.generation {
                 return;
             }
@@ -491,7 +487,7 @@ impl Membership {
             state.start
         };
 
-        let notices = lock(&shared.cursors).apply_assignment(&response.assigned, start, clock::now());
+        let notices = shared.cursors.lock().apply_assignment(&response.assigned, start, clock::now());
         shared.queue_notices(notices);
         for assigned in &response.assigned {
             shared.inner.cluster.track_topic(&assigned.name);
@@ -509,7 +505,7 @@ impl Membership {
     /// offsets first if commits are automatic.
     async fn release_revoked_partitions(self: &Arc<Self>, shared: &Arc<ConsumerState>) {
         let revoked_cutoff = clock::now().checked_sub(self.process_time_max);
-        let releasable = lock(&shared.cursors).releasable_partitions(revoked_cutoff);
+        let releasable = shared.cursors.lock().releasable_partitions(revoked_cutoff);
         if releasable.is_empty() {
             return;
         }
@@ -529,7 +525,7 @@ impl Membership {
                     );
         }
 
-        if lock(&shared.cursors).has_uncommitted_deliveries(is_releasable)
+        if shared.cursors.lock().has_uncommitted_deliveries(is_releasable)
             && let Err(error) = self.report_delivered_offsets(shared).await
         {
             tracing::debug!(
@@ -541,7 +537,7 @@ impl Membership {
         }
 
         for partition in releasable {
-            let uncommitted = lock(&shared.cursors).release(partition);
+            let uncommitted = shared.cursors.lock().release(partition);
             shared.queue_notices(uncommitted);
         }
         shared.release_freed_credit();
@@ -556,7 +552,7 @@ impl Membership {
         partitions: Option<&[TopicPartition]>,
     ) -> impl Future<Output = Result<(), ConsumeError>> + Send + use<> {
         let mut pending_lock = Box::pin(self.commit_sequence.clone().lock_owned());
-        let cursors = lock(&shared.cursors);
+        let cursors = shared.cursors.lock();
         let mut offsets = cursors.uncommitted_offsets(scope);
         let transactions = self.transactions.load(Relaxed);
 
@@ -580,7 +576,7 @@ impl Membership {
             };
             // A transaction that this commit has waited for has committed later offsets.
             if membership.transactions.load(Relaxed) != transactions {
-                let mut current = lock(&shared.cursors).uncommitted_offsets(scope);
+                let mut current = shared.cursors.lock().uncommitted_offsets(scope);
                 current.retain(|new| offsets.binary_search_by_key(&partition_of(new), partition_of).is_ok());
                 offsets = current;
             }
@@ -605,7 +601,7 @@ impl Membership {
 
     /// Makes the coordinator send the whole assignment again, with the committed offsets.
     pub(super) fn request_assignment(&self) {
-        lock(&self.state).generation = Generation::default();
+        self.state.lock().generation = Generation::default();
         self.wakeup.notify_one();
     }
 
@@ -639,7 +635,7 @@ impl Membership {
             match u32::try_from(i).ok().and_then(|i| rejection.get(&i)) {
                 None => {
                     Counters::increment(&shared.inner.counters.commits);
-                    lock(&shared.cursors).mark_committed(offset);
+                    shared.cursors.lock().mark_committed(offset);
                 }
                 Some(rejection) => drop(first_rejection.get_or_insert_with(|| rejection.clone())),
             }

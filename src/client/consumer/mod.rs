@@ -35,7 +35,7 @@ pub use listener::{Credit, Listener, Listening, fallible};
 pub use notice::Notice;
 
 use super::{ClientState, ConsumeError, Delivery, Topic, Unfinished, shutdown::Component};
-use crate::connection::{cluster::Route, pool::lock};
+use crate::connection::cluster::Route;
 use credit::CreditLedger;
 use cursors::{CommitScope, PartitionCursors};
 use futures_util::{
@@ -166,13 +166,13 @@ impl ConsumerState {
     }
 
     fn mode(&self) -> Option<DeliveryMode> {
-        *lock(&self.mode)
+        *self.mode.lock()
     }
 
     /// Switches to polling and wakes the fetcher, unless a delivery mode is set already: nothing is fetched before the
     /// first poll.
     fn start_polling(&self) {
-        let mut mode = lock(&self.mode);
+        let mut mode = self.mode.lock();
         if mode.is_none() {
             *mode = Some(DeliveryMode::Poll);
             self.fetcher_wakeup.notify_one();
@@ -184,10 +184,10 @@ impl ConsumerState {
     fn start_listening(&self, credit: Credit) {
         let records = CreditLedger::new(credit.records, 1);
         let bytes = CreditLedger::new(credit.bytes, limits::DELIVERY_CREDIT_BYTES_MAX);
-        *lock(&self.ledgers) = Some(CreditLedgers { records, bytes });
+        *self.ledgers.lock() = Some(CreditLedgers { records, bytes });
 
-        let mut cursors = lock(&self.cursors);
-        let was_polling = lock(&self.mode).replace(DeliveryMode::Push).is_some();
+        let mut cursors = self.cursors.lock();
+        let was_polling = self.mode.lock().replace(DeliveryMode::Push).is_some();
         if was_polling {
             cursors.refetch_all();
         }
@@ -199,7 +199,7 @@ impl ConsumerState {
     }
 
     fn report_error(&self, error: ConsumeError) {
-        let mut errors = lock(&self.errors);
+        let mut errors = self.errors.lock();
         if errors.len() < QUEUED_ERRORS_MAX {
             errors.push_back(error);
         }
@@ -215,7 +215,7 @@ impl ConsumerState {
     /// Marks all delivered records as processed.
     fn mark_processed(&self) {
         self.record_activity();
-        let mut cursors = lock(&self.cursors);
+        let mut cursors = self.cursors.lock();
         let can_release = cursors.mark_processed();
         if cursors.is_draining {
             self.records_settled.notify_waiters();
@@ -231,7 +231,7 @@ impl ConsumerState {
 
     /// Releases all partitions after this member has dropped out of its group, as other members may own them by now.
     fn release_all_partitions(&self) {
-        let notices = lock(&self.cursors).release_all();
+        let notices = self.cursors.lock().release_all();
         self.queue_notices(notices);
         self.release_freed_credit();
         self.fetcher_wakeup.notify_one();
@@ -282,7 +282,7 @@ impl ConsumerState {
     ) -> Poll<Result<Vec<Delivery>, ConsumeError>> {
         self.poll_waker.register(cx.waker());
 
-        if let Some(error) = lock(&self.errors).pop_front() {
+        if let Some(error) = self.errors.lock().pop_front() {
             return Poll::Ready(Err(error));
         }
         if self.is_closed() {
@@ -296,7 +296,7 @@ impl ConsumerState {
         }
 
         let (deliveries, failure, buffered_before, buffered_after) = {
-            let mut cursors = lock(&self.cursors);
+            let mut cursors = self.cursors.lock();
             cursors.responder_clock_ms = cursors.responder_clock_ms.map(|_| self.inner.earliest_clock_ms());
             let buffered_before = cursors.buffered_bytes();
             let (deliveries, failure) = take(&mut cursors);
@@ -341,7 +341,7 @@ impl Component for ConsumerState {
     }
 
     fn abandon(&self, unfinished: &mut Unfinished) {
-        if !lock(&self.cursors).uncommitted_offsets(CommitScope::Processed).is_empty() {
+        if !self.cursors.lock().uncommitted_offsets(CommitScope::Processed).is_empty() {
             unfinished.consumer_groups.extend(self.membership.as_ref().map(|membership| membership.group().clone()));
         }
     }
@@ -417,7 +417,7 @@ impl Consumer {
 
     /// Lists the partitions that are consumed now, as topic name and partition number.
     pub fn assignment(&self) -> Vec<(TopicName, u32)> {
-        lock(&self.shared.cursors).assignment()
+        self.shared.cursors.lock().assignment()
     }
 
     /// Id of this member; absent outside of a group.
@@ -433,14 +433,14 @@ impl Consumer {
     /// Returns the offset of the next record to deliver; `None` while that offset is being looked up, or if the
     /// partition is not assigned. With a [`filter`](Builder::filter), it is the offset of the next record to check.
     pub fn position(&self, topic: &TopicName, partition: u32) -> Option<u64> {
-        let cursors = lock(&self.shared.cursors);
+        let cursors = self.shared.cursors.lock();
         cursors.position(cursors.find(topic, partition)?)
     }
 
     /// Returns the largest high watermark that leaders have reported to this consumer for a partition; 0 before the
     /// first report.
     pub fn high_watermark(&self, topic: &TopicName, partition: u32) -> Option<u64> {
-        let cursors = lock(&self.shared.cursors);
+        let cursors = self.shared.cursors.lock();
         cursors.high_watermark(cursors.find(topic, partition)?)
     }
 
@@ -460,7 +460,7 @@ impl Consumer {
         self.update_cursor(topic, partition, |cursors, key| cursors.seek(key, to))?;
 
         // A loss is reported again when the consumer reaches it.
-        lock(&self.shared.errors).retain(|error| match error {
+        self.shared.errors.lock().retain(|error| match error {
             ConsumeError::Refused { topic: its_topic, partition: its_partition, .. } if error.is_for_lost_records() => {
                 (its_topic, *its_partition) != (topic, partition)
             }
@@ -475,7 +475,7 @@ impl Consumer {
         partition: u32,
         update: impl FnOnce(&mut PartitionCursors, TopicPartition),
     ) -> Result<(), ConsumeError> {
-        let mut cursors = lock(&self.shared.cursors);
+        let mut cursors = self.shared.cursors.lock();
         let key = cursors.find(topic, partition);
         let key = key.ok_or_else(|| ConsumeError::NotAssigned { topic: topic.clone(), partition })?;
         update(&mut cursors, key);
@@ -498,7 +498,7 @@ impl Consumer {
 
         // Not `ConsumerState::mark_processed`, which wakes the member's task at once: a revoked partition is released
         // only after this commit.
-        let can_release = lock(&self.shared.cursors).mark_processed();
+        let can_release = self.shared.cursors.lock().mark_processed();
         let committed = self.shared.commit_positions(CommitScope::Processed).await;
 
         self.shared.release_freed_credit();

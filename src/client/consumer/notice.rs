@@ -2,7 +2,7 @@
 //! them.
 
 use super::ConsumerState;
-use crate::{Consumer, connection::pool::lock, stats::Counters};
+use crate::{Consumer, stats::Counters};
 use highwater_protocol::types::TopicName;
 use std::{
     fmt::{Display, Formatter, Result},
@@ -89,7 +89,7 @@ impl ConsumerState {
                 Notice::StartIgnored { .. } => tracing::debug!("{notice}"),
             }
 
-            let mut queue = lock(&self.notices);
+            let mut queue = self.notices.lock();
             if queue.len() >= QUEUED_NOTICES_MAX {
                 queue.pop_front();
             }

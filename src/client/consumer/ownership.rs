@@ -1,7 +1,7 @@
 //! A consumer's ownership of a partition, as of the delivery of one record.
 
 use super::ConsumerState;
-use crate::{connection::pool::lock, runner::Claim};
+use crate::runner::Claim;
 use highwater_protocol::types::TopicPartition;
 use std::{sync::Arc, time::Duration};
 
@@ -27,7 +27,7 @@ impl Ownership {
     }
 
     fn set_paused(&self, paused: bool) {
-        let mut cursors = lock(&self.shared.cursors);
+        let mut cursors = self.shared.cursors.lock();
         if cursors.is_owned_since(self.partition, self.version) {
             cursors.set_paused(self.partition, paused);
         }
@@ -43,6 +43,6 @@ impl Claim for Ownership {
     fn check_lost(&mut self) -> bool {
         let Some(membership) = &self.shared.membership else { return false };
         membership.may_have_lost_partitions()
-            || !lock(&self.shared.cursors).is_owned_since(self.partition, self.version)
+            || !self.shared.cursors.lock().is_owned_since(self.partition, self.version)
     }
 }

@@ -6,7 +6,7 @@ use crate::{
     RequestError,
     connection::{
         cluster::Route,
-        pool::{lock, unexpected_response, unreachable_error},
+        pool::{unexpected_response, unreachable_error},
     },
 };
 use highwater_protocol::{
@@ -91,6 +91,7 @@ pub(super) fn subscribe(
         if let Err(error) = task.run(node, inbox).await {
             task.error = error;
         }
+        drop(task);
     }));
 
     Subscription { node, partitions, commands }
@@ -158,7 +159,7 @@ impl SubscriptionTask {
         }
 
         shared.clear_rejection(partition);
-        let buffered = lock(&shared.cursors).buffer_records(*target, &response, body, id, Some(delivery.records));
+        let buffered = shared.cursors.lock().buffer_records(*target, &response, body, id, Some(delivery.records));
         target.offset = response.next_offset.unwrap_or(target.offset + u64::from(delivery.records));
         shared.release_freed_credit();
 

@@ -2,11 +2,7 @@
 //! offset, or report an error to the application. A partition is offline when a majority of its replicas is damaged.
 
 use super::{ConsumerState, cursors::FetchTarget, fetcher::RETRY_DELAY};
-use crate::{
-    ConsumeError, LookupError,
-    connection::{cluster::Route, pool::lock},
-    stats::Counters,
-};
+use crate::{ConsumeError, LookupError, connection::cluster::Route, stats::Counters};
 use highwater_protocol::{
     api::{Code, ErrorCode, FetchedPartition, Refused},
     clock,
@@ -58,14 +54,14 @@ impl ConsumerState {
     /// already, unless it is a deliberate retry.
     pub(super) fn count_partition_request(&self, partition: TopicPartition, route: Route) {
         let after_rejection =
-            lock(&self.last_rejections).get(&partition).is_some_and(|(rejected_by, _)| *rejected_by == route);
+            self.last_rejections.lock().get(&partition).is_some_and(|(rejected_by, _)| *rejected_by == route);
         let after_rejection = after_rejection && !self.inner.cluster.is_retry_after_leader_ban(partition, route);
         Counters::add(&self.inner.counters.sent_after_refusal, u64::from(after_rejection));
     }
 
     /// Records that a leader served a partition, and forgets the partition's last rejection.
     pub(super) fn clear_rejection(&self, partition: TopicPartition) {
-        lock(&self.last_rejections).remove(&partition);
+        self.last_rejections.lock().remove(&partition);
     }
 
     /// Handles the rejection of a fetch or offset lookup for one partition by the leader at `route`, according to the
@@ -84,7 +80,7 @@ impl ConsumerState {
                 Counters::increment(&self.inner.counters.fetch_refused_not_leader);
                 if rejection.code == Code::NotLeader {
                     let entry = (route, target.version);
-                    let is_repeated = lock(&self.last_rejections).insert(target.partition, entry) == Some(entry);
+                    let is_repeated = self.last_rejections.lock().insert(target.partition, entry) == Some(entry);
                     let is_repeated =
                         is_repeated && !self.inner.cluster.is_retry_after_leader_ban(target.partition, route);
                     Counters::add(&self.inner.counters.refused_twice, u64::from(is_repeated));
@@ -149,7 +145,7 @@ impl ConsumerState {
 
     /// Stops consuming the partition, and reports the error to the application.
     fn fail_partition(&self, target: FetchTarget, rejection: &Refused) {
-        let topic_to_report = lock(&self.cursors).mark_failed(target.partition, target.version);
+        let topic_to_report = self.cursors.lock().mark_failed(target.partition, target.version);
         if let Some(topic) = topic_to_report {
             let partition = target.partition.partition;
             let rejection = rejection.clone();
@@ -164,7 +160,7 @@ impl ConsumerState {
     /// `OFFLINE_RETRY_DELAY`.
     fn handle_offline_partition(&self, target: FetchTarget, rejection: &Refused) {
         let topic_to_report =
-            lock(&self.cursors).mark_offline(target.partition, target.version, clock::now() + OFFLINE_RETRY_DELAY);
+            self.cursors.lock().mark_offline(target.partition, target.version, clock::now() + OFFLINE_RETRY_DELAY);
         self.report_rejection(target.partition, topic_to_report, rejection);
     }
 
@@ -172,7 +168,7 @@ impl ConsumerState {
     /// partition is retried, because a token provider may supply a valid token again.
     pub(super) fn report_rejected_login(&self, partition: TopicPartition, version: u64, error: &crate::RequestError) {
         let Some(rejection) = crate::connection::login::login_rejection(error) else { return };
-        let topic = lock(&self.cursors).mark_offline(partition, version, clock::now() + OFFLINE_RETRY_DELAY);
+        let topic = self.cursors.lock().mark_offline(partition, version, clock::now() + OFFLINE_RETRY_DELAY);
         self.report_rejection(partition, topic, rejection);
     }
 

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     ffi::{OsStr, OsString},
     fs::Metadata,
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 /// Everything outside a locator that influences its meaning.
@@ -40,10 +40,6 @@ impl Environment {
 
     pub(super) fn path(&self, name: &str) -> Option<PathBuf> {
         Some(self.working_directory.join(self.get(name)?))
-    }
-
-    pub(super) fn working_directory(&self) -> &Path {
-        &self.working_directory
     }
 
     /// Returns Highwater's directory below an XDG base directory, whose default is `in_home`.

@@ -154,7 +154,7 @@ impl Selection {
     /// Follows the locator, else `$HIGHWATER_CLUSTER`, else the file of `highwater dev` in the working directory.
     pub fn read_locator(&self, environment: &Environment) -> Result<Target> {
         let resolver = Resolver { environment, ca: self.ca.as_deref() };
-        let directory = environment.working_directory();
+        let directory = &environment.working_directory;
 
         match (&self.locator, environment.get_even_if_empty(CLUSTER_VARIABLE)) {
             (Some(locator), _) => resolver.resolve(locator, directory, 0),

@@ -179,7 +179,7 @@ fn native_addresses_of_other_seeds(config: &NodeConfig, native_port: u16) -> Opt
 /// Locates the CA certificate that a node's config names: relative to the working directory, else to the config file.
 /// The node resolves the path from its own working directory, which may be neither of these.
 pub(super) fn locate_ca(ca: &Path, config: &Path, environment: &Environment) -> Result<PathBuf> {
-    let here = environment.working_directory().join(ca);
+    let here = environment.working_directory.join(ca);
     let next_to_config = file::directory_of(config).join(ca);
     if let Some(found) = [&here, &next_to_config].into_iter().find(|path| path.exists()) {
         return Ok(found.clone());

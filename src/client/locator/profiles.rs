@@ -123,7 +123,7 @@ pub(super) fn dev_authorities(addresses: &[String], environment: &Environment) -
         Ok(pem)
     };
 
-    let here = environment.working_directory().join(DEV_CLUSTER_FILE);
+    let here = environment.working_directory.join(DEV_CLUSTER_FILE);
     let files = dev_profiles(environment).map(|profile| dev_cluster_file(&profile, environment)).chain([Ok(here)]);
 
     let mut found = DevAuthorities::default();

@@ -22,7 +22,7 @@ use super::{
     Unfinished,
     shutdown::{Component, Phase},
 };
-use crate::connection::{pool::lock, requests::TypedRequest as _};
+use crate::connection::requests::TypedRequest as _;
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     api::InitProducer,
@@ -312,7 +312,7 @@ impl Producer {
         let records: SmallVec<[_; 1]> = records.iter().map(|record| state.borrow_record(record)).collect();
 
         let (receipt, should_wake) = {
-            let mut window = lock(&buffer.window);
+            let mut window = buffer.window.lock();
             window.update_topic(&topic);
             window.push_all(&records, compression, permit, clock::now())?
         };
@@ -348,10 +348,10 @@ impl Producer {
     /// Fails if any record that was unacknowledged at the time of the call fails, or if an earlier failure was not
     /// reported by any [`Receipt`].
     pub async fn flush(&self) -> Result<(), FlushError> {
-        let buffers: Vec<_> = lock(&self.state.buffers).values().cloned().collect();
+        let buffers: Vec<_> = self.state.buffers.lock().values().cloned().collect();
         let mut pending = VecDeque::new();
         for buffer in buffers {
-            pending.extend(lock(&buffer.window).flush());
+            pending.extend(buffer.window.lock().flush());
             buffer.wake.notify_one();
         }
         self.state.unreported.wait_for_all(pending).await
@@ -361,13 +361,13 @@ impl Producer {
     /// error with its last failure. The batch has not failed and is still retried: this lets an application report why
     /// it makes no progress.
     pub fn stalled(&self, threshold: Duration) -> Option<ProduceError> {
-        let buffers = lock(&self.state.buffers);
+        let buffers = self.state.buffers.lock();
         let now = clock::now();
         let waited = |error: &ProduceError| match error {
             ProduceError::TimedOut { waited, .. } => *waited,
             _ => Duration::ZERO,
         };
-        buffers.values().filter_map(|buffer| lock(&buffer.window).stall_error(threshold, now)).max_by_key(waited)
+        buffers.values().filter_map(|buffer| buffer.window.lock().stall_error(threshold, now)).max_by_key(waited)
     }
 
     /// Returns the client's `Host`, its source of clock and randomness, which also runs the producer's tasks.
@@ -415,7 +415,7 @@ impl ProducerState {
     /// Chooses a partition for a record without a key. The same partition is kept until it has got a batch's worth of
     /// bytes or lost its leader; then one that has a leader is drawn at random (KIP-794).
     fn choose_sticky_partition(&self, topic: &Topic, bytes: usize) -> u32 {
-        let mut sticky = lock(&self.sticky_partitions);
+        let mut sticky = self.sticky_partitions.lock();
         let is_available = |partition| {
             let cluster = &self.client.cluster;
             cluster.route(TopicPartition { topic: topic.id, partition }).is_some()
@@ -441,7 +441,7 @@ impl ProducerState {
     }
 
     fn partition_buffer(&self, topic: &Arc<Topic>, partition: u32) -> Result<Arc<PartitionBuffer>, SendError> {
-        let mut buffers = lock(&self.buffers);
+        let mut buffers = self.buffers.lock();
         if self.closed.load(Relaxed) {
             return Err(SendError::Closed);
         }
@@ -475,24 +475,24 @@ impl ProducerState {
             let Destination { topic, .. } = &*buffer.destination;
             let is_known = self.client.cluster.cached_topic(&topic.name).is_some_and(|known| known.id == topic.id);
             // The sender holds two references, this map the third.
-            if is_known || Arc::strong_count(buffer) > 3 || !lock(&buffer.window).is_empty() {
+            if is_known || Arc::strong_count(buffer) > 3 || !buffer.window.lock().is_empty() {
                 return true;
             }
-            lock(&self.sticky_partitions).remove(&topic.id);
+            self.sticky_partitions.lock().remove(&topic.id);
             buffer.stop_sender();
             false
         });
     }
 
     fn stop_senders(&self) {
-        lock(&self.buffers).values().for_each(|buffer| buffer.stop_sender());
+        self.buffers.lock().values().for_each(|buffer| buffer.stop_sender());
     }
 }
 
 impl Drop for ProducerState {
     fn drop(&mut self) {
         // Each sender keeps its buffer until that is empty.
-        for buffer in lock(&self.buffers).values() {
+        for buffer in self.buffers.lock().values() {
             self.client.components.register(Phase::Producers, buffer);
         }
         self.stop_senders();
@@ -509,7 +509,7 @@ impl Component for ProducerState {
     }
 
     fn abandon(&self, unfinished: &mut Unfinished) {
-        lock(&self.buffers).values().for_each(|buffer| buffer.abandon(unfinished));
+        self.buffers.lock().values().for_each(|buffer| buffer.abandon(unfinished));
         unfinished.record(self.unreported.take().map_err(Into::into));
     }
 }
@@ -517,7 +517,7 @@ impl Component for ProducerState {
 impl Component for PartitionBuffer {
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, highwater_protocol::Result<()>> {
         let (pending, unreported) = {
-            let mut window = lock(&self.window);
+            let mut window = self.window.lock();
             (window.flush().into_iter().collect(), window.unreported_failures())
         };
         self.wake.notify_one();
@@ -525,7 +525,7 @@ impl Component for PartitionBuffer {
     }
 
     fn abandon(&self, unfinished: &mut Unfinished) {
-        unfinished.unacknowledged_records += lock(&self.window).record_count();
+        unfinished.unacknowledged_records += self.window.lock().record_count();
     }
 }
 
@@ -594,7 +594,7 @@ mod tests {
 
         let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         let record = RecordRef { timestamp: 0, key: None, value: None, headers: &[] };
-        let pushed = lock(&buffer.window).push_all(&[record], None, permit, clock::now());
+        let pushed = buffer.window.lock().push_all(&[record], None, permit, clock::now());
         assert_eq!(pushed.map(drop), Err(SendError::Closed));
     }
 

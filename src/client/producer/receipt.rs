@@ -1,7 +1,7 @@
 //! Receipts for records in a producer's buffer, and the outcomes of their batches.
 
 use super::FlushError;
-use crate::{Acked, ProduceError, Topic, connection::pool::lock};
+use crate::{Acked, ProduceError, Topic};
 use futures_util::future::Shared;
 use highwater_protocol::api::{Produced, Refused};
 use parking_lot::Mutex;
@@ -77,7 +77,7 @@ impl UnreportedFailures {
 
     /// Reports the failures, once.
     pub(crate) fn take(&self) -> Result<(), FlushError> {
-        lock(&self.failures).take().map_or(Ok(()), Err)
+        self.failures.lock().take().map_or(Ok(()), Err)
     }
 
     /// Creates the outcome of a batch that failed.
@@ -86,7 +86,7 @@ impl UnreportedFailures {
     }
 
     pub(super) fn add(&self, failures: u64, error: &ProduceError) {
-        lock(&self.failures).get_or_insert_with(|| FlushError { failures: 0, first: error.clone() }).failures +=
+        self.failures.lock().get_or_insert_with(|| FlushError { failures: 0, first: error.clone() }).failures +=
             failures;
     }
 

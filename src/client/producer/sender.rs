@@ -9,10 +9,7 @@ use super::{
 };
 use crate::{
     ClientState,
-    connection::{
-        cluster::Route,
-        pool::{NodeConnection, lock},
-    },
+    connection::{cluster::Route, pool::NodeConnection},
     stats::Counters,
 };
 use futures_util::{
@@ -67,9 +64,9 @@ impl PartitionBuffer {
     /// Fails each batch of the window when its delivery timeout ends. Never returns.
     async fn expire_batches(&self) {
         loop {
-            let deadline = lock(&self.window).next_expiry_check(clock::now());
+            let deadline = self.window.lock().next_expiry_check(clock::now());
             sleep_until(deadline).await;
-            lock(&self.window).expire(clock::now());
+            self.window.lock().expire(clock::now());
         }
     }
 }
@@ -78,7 +75,7 @@ impl PartitionBuffer {
 /// dropped.
 impl Drop for PartitionSender {
     fn drop(&mut self) {
-        lock(&self.buffer.window).close("the producer's sender task stopped");
+        self.buffer.window.lock().close("the producer's sender task stopped");
     }
 }
 
@@ -130,7 +127,7 @@ impl PartitionSender {
             changes.mark_unchanged();
             self.update_window();
             {
-                let mut window = lock(&buffer.window);
+                let mut window = buffer.window.lock();
                 if client.cluster.pool.is_closed() || buffer.closing.load(Relaxed) && window.is_empty() {
                     if let Some(failure) = client.cluster.node_failure.get() {
                         window.fail_all(failure);
@@ -158,7 +155,7 @@ impl PartitionSender {
         self.backoff_until = self.backoff_until.filter(|until| *until > now);
 
         let route = self.client.cluster.route(self.partition);
-        let mut window = lock(&self.buffer.window);
+        let mut window = self.buffer.window.lock();
         window.expire(now);
         if self.buffer.closing.load(Relaxed) {
             window.flush();
@@ -195,12 +192,12 @@ impl PartitionSender {
     /// Sends the batches that are due, if the partition has a known leader.
     async fn send_ready_batches(&mut self, changes: &mut watch::Receiver<u64>) {
         let now = clock::now();
-        if self.backoff_until.is_some() || lock(&self.buffer.window).next_send(now) != NextSend::Now {
+        if self.backoff_until.is_some() || self.buffer.window.lock().next_send(now) != NextSend::Now {
             return;
         }
 
         let (needs_identity, needs_new_id) = {
-            let window = lock(&self.buffer.window);
+            let window = self.buffer.window.lock();
             (window.needs_identity(), window.needs_new_producer_id())
         };
         if needs_identity {
@@ -208,11 +205,11 @@ impl PartitionSender {
             let init = || init_producer_id(&self.client);
             let identity = if needs_new_id { init().await } else { self.identity.get_or_try_init(init).await.copied() };
             match identity {
-                Ok(identity) => lock(&self.buffer.window).set_identity(identity),
+                Ok(identity) => self.buffer.window.lock().set_identity(identity),
                 Err(crate::RequestError::Refused { refused })
                     if refused.error_code() == highwater_protocol::api::ErrorCode::CLUSTER_DENIED =>
                 {
-                    return lock(&self.buffer.window).fail_all(&refused);
+                    return self.buffer.window.lock().fail_all(&refused);
                 }
                 Err(error) => return self.back_off(&error),
             }
@@ -220,8 +217,8 @@ impl PartitionSender {
 
         let Some(route) = self.client.cluster.route(self.partition) else {
             match self.client.cluster.unavailable_error(self.partition) {
-                Some(rejection) => lock(&self.buffer.window).fail_unavailable(&rejection),
-                None => lock(&self.buffer.window).set_last_error("no leader is known"),
+                Some(rejection) => self.buffer.window.lock().fail_unavailable(&rejection),
+                None => self.buffer.window.lock().set_last_error("no leader is known"),
             }
             self.recheck_leader_at = Some(now + RETRY_DELAY_MIN);
             return self.client.cluster.request_refresh();
@@ -253,7 +250,7 @@ impl PartitionSender {
     }
 
     fn send(&mut self, route: Route, connection: Arc<NodeConnection>) {
-        let mut window = lock(&self.buffer.window);
+        let mut window = self.buffer.window.lock();
         // Batches never use two connections at a time: one that overtook another would be out of order.
         let is_same_connection = self.last_connection.as_ref().is_some_and(|(_, sent)| Arc::ptr_eq(sent, &connection));
         if !is_same_connection && window.in_flight() > 0 {
@@ -287,8 +284,8 @@ impl PartitionSender {
 
     fn back_off(&mut self, error: &crate::RequestError) {
         match crate::connection::login::login_rejection(error) {
-            Some(rejection) => lock(&self.buffer.window).fail_unavailable(rejection),
-            None => lock(&self.buffer.window).set_last_error(&error.to_string()),
+            Some(rejection) => self.buffer.window.lock().fail_unavailable(rejection),
+            None => self.buffer.window.lock().set_last_error(&error.to_string()),
         }
         self.backoff_until = Some(clock::now() + RETRY_DELAY_MIN * 5);
     }
@@ -298,7 +295,7 @@ impl PartitionSender {
     async fn wait_for_event(&mut self, changes: &mut watch::Receiver<u64>) {
         let now = clock::now();
         let (wake_at, has_batches) = {
-            let window = lock(&self.buffer.window);
+            let window = self.buffer.window.lock();
             let due = match window.next_send(now) {
                 NextSend::At(wake_at) => Some(wake_at),
                 NextSend::Now if Bug::LingerForgotten.is_injected() => None,
@@ -350,7 +347,7 @@ impl PartitionSender {
         }
 
         let counters = &self.client.counters;
-        match lock(&self.buffer.window).handle_result(id, from, response) {
+        match self.buffer.window.lock().handle_result(id, from, response) {
             Some(ResponseSummary::Acked { duplicate }) => {
                 Counters::increment(&counters.batches_acknowledged);
                 Counters::add(&counters.duplicates, u64::from(duplicate));

@@ -15,7 +15,7 @@ use super::{
     Client,
     host::{Host, splitmix64},
 };
-use crate::connection::{dial::Dialer, pool::lock};
+use crate::connection::dial::Dialer;
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     types::{NodeId, TopicName},
@@ -54,14 +54,14 @@ impl FakeCluster {
 
     /// Reads or changes the state, and wakes parked requests.
     pub(super) fn with_state<T>(&self, change: impl FnOnce(&mut ClusterState) -> T) -> T {
-        let result = change(&mut lock(&self.state));
+        let result = change(&mut self.state.lock());
         self.changes.send_modify(|n| *n += 1);
         result
     }
 
     /// Closes all connections of a node.
     pub(super) fn disconnect(&self, node: u32) {
-        for connection in lock(&self.connections).remove(&NodeId(node)).unwrap_or_default() {
+        for connection in self.connections.lock().remove(&NodeId(node)).unwrap_or_default() {
             connection.close("closed by the test");
         }
     }
@@ -92,16 +92,16 @@ impl Dialer for FakeCluster {
             let (dial_delay, bandwidth) = cluster.with_state(|state| (state.dial_delay, state.bandwidth));
             tokio::time::sleep(dial_delay).await;
 
-            if lock(&cluster.state).silent.contains(&node) {
+            if cluster.state.lock().silent.contains(&node) {
                 return std::future::pending().await;
             }
-            if lock(&cluster.state).down.contains(&node) {
+            if cluster.state.lock().down.contains(&node) {
                 return Err(StreamClosed("connection refused".into()));
             }
 
             let (client_side, server_side) = memory_connection();
             let server_side = Arc::new(server_side);
-            lock(&cluster.connections).entry(node).or_default().push(server_side.clone());
+            cluster.connections.lock().entry(node).or_default().push(server_side.clone());
             drop(tokio::spawn(serve::serve(cluster, node, server_side)));
 
             let client_side: Arc<dyn Connection> = Arc::new(client_side);
@@ -135,7 +135,7 @@ impl Host for TestHost {
     }
 
     fn random_u64(&self) -> u64 {
-        splitmix64(&mut lock(&self.rng_state))
+        splitmix64(&mut self.rng_state.lock())
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {

@@ -1,7 +1,6 @@
 //! Server side of the fake cluster in the client's tests: handles the requests on a node's connections.
 
 use super::{FakeCluster, Fault, state::ClusterState};
-use crate::connection::pool::lock;
 use bytes::Bytes;
 use highwater_protocol::{
     api::{
@@ -26,12 +25,12 @@ pub(super) async fn serve(cluster: FakeCluster, node: NodeId, connection: Arc<Me
 async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<MemoryConnection>, mut stream: FrameStream) {
     while let Ok(frame) = stream.receiver.receive().await {
         tokio::time::sleep(LATENCY).await;
-        if lock(&cluster.state).silent.contains(&node) {
+        if cluster.state.lock().silent.contains(&node) {
             return std::future::pending().await;
         }
 
         let body = frame.body();
-        let is_unready = lock(&cluster.state).unready.contains(&node);
+        let is_unready = cluster.state.lock().unready.contains(&node);
         let response = match frame.message {
             message if is_unready && !matches!(message, Message::Hello(_)) => {
                 Some((Refused::new(Code::NotReady, "this node has not joined the cluster yet").into(), Vec::new()))
@@ -44,8 +43,8 @@ async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<Memory
             }
             Message::Metadata(metadata) => {
                 let mut changes = cluster.changes.subscribe();
-                let wait_ms = if lock(&cluster.state).skips_metadata_wait { 0 } else { metadata.wait_ms };
-                let changed = changes.wait_for(|_| lock(&cluster.state).change_counter() != metadata.last_change_count);
+                let wait_ms = if cluster.state.lock().skips_metadata_wait { 0 } else { metadata.wait_ms };
+                let changed = changes.wait_for(|_| cluster.state.lock().change_counter() != metadata.last_change_count);
                 let _ = tokio::time::timeout(Duration::from_millis(wait_ms.into()), changed).await;
                 Some((cluster.with_state(|state| state.metadata(metadata.topics.as_deref())).into(), Vec::new()))
             }
@@ -54,7 +53,7 @@ async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<Memory
         };
 
         let Some((message, body)) = response else { continue };
-        if lock(&cluster.state).silent.contains(&node) {
+        if cluster.state.lock().silent.contains(&node) {
             return std::future::pending().await;
         }
 
@@ -126,7 +125,7 @@ async fn handle_heartbeat(
     loop {
         changes.mark_unchanged();
         let outcome = {
-            let mut state = lock(&cluster.state);
+            let mut state = cluster.state.lock();
             if state.coordinator != node {
                 return Refused::new(Code::NotCoordinator, "not the coordinator").into();
             }
@@ -145,7 +144,7 @@ async fn handle_heartbeat(
             Ok(None) if Instant::now() >= deadline => {
                 let mut stale_heartbeat = heartbeat.clone();
                 stale_heartbeat.generation.0 = u64::MAX;
-                let mut state = lock(&cluster.state);
+                let mut state = cluster.state.lock();
                 let group = state.groups.entry(heartbeat.group.clone()).or_default();
                 return match group.heartbeat(&stale_heartbeat, false) {
                     Ok(Some(response)) => response.into(),
@@ -257,7 +256,7 @@ async fn handle_fetch(cluster: &FakeCluster, node: NodeId, fetch: Fetch) -> (Fet
     let deadline = Instant::now() + Duration::from_millis(fetch.wait_ms_max.into());
     let mut changes = cluster.changes.subscribe();
     {
-        let mut state = lock(&cluster.state);
+        let mut state = cluster.state.lock();
         state.fetches.push((node, fetch.partitions.iter().map(|p| (p.partition, p.offset)).collect()));
         state.fetch_bytes_max = state.fetch_bytes_max.max(fetch.bytes_max);
     }
@@ -268,7 +267,7 @@ async fn handle_fetch(cluster: &FakeCluster, node: NodeId, fetch: Fetch) -> (Fet
         let mut body = Vec::new();
         let mut bytes_left = usize::try_from(fetch.bytes_max).unwrap();
         for request in &fetch.partitions {
-            if let Some((response, batches)) = read_partition(&lock(&cluster.state), node, request, bytes_left) {
+            if let Some((response, batches)) = read_partition(&cluster.state.lock(), node, request, bytes_left) {
                 bytes_left = bytes_left.saturating_sub(usize::try_from(response.bytes).unwrap());
                 result.partitions.push(response);
                 body.extend(batches);
@@ -302,7 +301,7 @@ async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: Fram
             (state.subscriptions_total + 1, state.open_subscriptions + 1)
     });
     let _guard = SubscriptionGuard(cluster.clone());
-    let is_silent = || lock(&cluster.state).silent.contains(&node);
+    let is_silent = || cluster.state.lock().silent.contains(&node);
 
     let mut changes = cluster.changes.subscribe();
     let mut records = u64::from(subscribe.records);
@@ -317,7 +316,7 @@ async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: Fram
         let mut sent = false;
         let mut rejected = Vec::new();
         for request in &mut subscribed {
-            let found = read_partition(&lock(&cluster.state), node, request, 1);
+            let found = read_partition(&cluster.state.lock(), node, request, 1);
             let Some((response, batches)) = found else { continue };
             if response.error.is_some() {
                 rejected.push((request.topic, request.partition));
@@ -338,7 +337,7 @@ async fn serve_subscription(cluster: FakeCluster, node: NodeId, mut stream: Fram
             (records, bytes) = (records - count, bytes - u64::from(response.bytes));
             request.offset += count;
             sent = true;
-            lock(&cluster.state).pushed_records += count;
+            cluster.state.lock().pushed_records += count;
             let delivery = Delivery { partition: response, records: u32::try_from(count).unwrap(), throttled_ms: 0 };
             if stream.sender.send(vec![Frame::new(0, delivery).with_body(batches)]).await.is_err() {
                 return;

@@ -1,7 +1,6 @@
 //! A simulated network path of limited bandwidth, which carries one record batch at a time in each direction. Frames
 //! without records do not wait, since the streams of a real connection are interleaved.
 
-use crate::connection::pool::lock;
 use futures_util::future::BoxFuture;
 use highwater_protocol::wire::{
     AdmissionCheck, Connection, Frame, FrameReceiver, FrameSender, FrameStream, StreamClosed,
@@ -28,7 +27,7 @@ impl Throttle {
             return Instant::now();
         }
         let transmit_time = Duration::from_secs(1) * u32::try_from(bytes).unwrap() / self.bytes_per_second;
-        let mut busy_until = lock(&self.busy_until);
+        let mut busy_until = self.busy_until.lock();
         *busy_until = Instant::now().max(*busy_until) + transmit_time;
         *busy_until
     }

@@ -2,7 +2,6 @@
 
 use crate::{
     Client, ConsumeError, Delivery, Host, LookupError, Record, RequestError, SendError,
-    connection::pool::lock,
     consumer::Credit,
     testing::{FakeCluster, TestHost},
 };
@@ -45,7 +44,7 @@ impl Host for AbortableHost {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        lock(&self.tasks).push(tokio::spawn(task).abort_handle());
+        self.tasks.lock().push(tokio::spawn(task).abort_handle());
     }
 }
 
@@ -72,7 +71,7 @@ async fn pending_client_calls_fail_when_background_tasks_are_aborted() {
     cluster.silence(1);
     let receipt = producer.send(record()).await.unwrap();
     tokio::time::sleep(SHORT_WAIT).await;
-    lock(&host.tasks).iter().for_each(AbortHandle::abort);
+    host.tasks.lock().iter().for_each(AbortHandle::abort);
 
     timeout(SHORT_WAIT, receipt).await.expect("the receipt should resolve").unwrap_err();
     assert_eq!(timeout(SHORT_WAIT, producer.send(record())).await.unwrap().err(), Some(SendError::Closed));
@@ -95,8 +94,8 @@ async fn group_consumer_closes_when_any_of_its_background_tasks_is_aborted() {
         let (client, host) = abortable_client(&cluster).await;
         let mut member = client.consumer().subscribe("g".parse().unwrap(), [topic]).await.unwrap();
         assert_eq!(member.poll(SHORT_WAIT).await, Ok(Vec::new()));
-        assert_eq!(lock(&host.tasks).len(), 4);
-        lock(&host.tasks)[nth].abort();
+        assert_eq!(host.tasks.lock().len(), 4);
+        host.tasks.lock()[nth].abort();
         assert!(timeout(SHORT_WAIT, member.next()).await.expect("the stream should end").is_none(), "{nth}");
     }
 }
@@ -110,15 +109,15 @@ async fn push_listener_keeps_delivering_after_its_background_receiver_task_is_ab
     let delivered = Arc::new(Mutex::new(Vec::new()));
     let sink = delivered.clone();
     let listening = consumer.listen(Credit::default(), move |delivery: Delivery| {
-        lock(&sink).push(delivery.offset);
+        sink.lock().push(delivery.offset);
         std::future::ready(())
     });
 
     for nth in 0..2 {
         cluster.with_state(|state| state.append(&topic, 0, &["x"]));
         tokio::time::sleep(SHORT_WAIT).await;
-        assert_eq!(*lock(&delivered), (0..=nth).collect::<Vec<_>>());
-        lock(&host.tasks).last().unwrap().abort();
+        assert_eq!(*delivered.lock(), (0..=nth).collect::<Vec<_>>());
+        host.tasks.lock().last().unwrap().abort();
     }
     listening.stop().await.unwrap();
 }

@@ -4,7 +4,7 @@ use super::super::{
     ConsumerState,
     cursors::{Claims, CommitScope, PartitionCursors, Settled},
 };
-use crate::{Delivery, connection::pool::lock};
+use crate::Delivery;
 use highwater_protocol::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use std::{fmt, ops::Deref, sync::Arc};
@@ -128,7 +128,7 @@ impl fmt::Debug for Received {
 impl ConsumerState {
     /// Applies the application's verdict on records, and wakes the tasks that wait for it.
     fn settle(&self, apply: impl FnOnce(&mut PartitionCursors) -> Settled) -> Settled {
-        let mut cursors = lock(&self.cursors);
+        let mut cursors = self.cursors.lock();
         let settled = apply(&mut cursors);
         let is_draining = cursors.is_draining;
         drop(cursors);

@@ -7,7 +7,6 @@ use super::{
     },
     Batch,
 };
-use crate::connection::pool::lock;
 use highwater_protocol::{Error, Result, types::TopicName};
 use std::{fmt, sync::Arc};
 
@@ -64,7 +63,7 @@ impl Leaving {
     /// Those of [`GroupConsumer::commit`](super::GroupConsumer::commit). The partitions leave all the same.
     pub async fn release(self) -> Result<()> {
         self.shared.ensure_open()?;
-        let partitions = lock(&self.shared.cursors).departing_partitions(self.id);
+        let partitions = self.shared.cursors.lock().departing_partitions(self.id);
         if let Some(membership) = &self.shared.membership {
             membership.commit(&self.shared, CommitScope::Processed, Some(&partitions)).await?;
         }
@@ -80,7 +79,7 @@ impl fmt::Debug for Leaving {
 
 impl Drop for Leaving {
     fn drop(&mut self) {
-        lock(&self.shared.cursors).allow_departure(self.id);
+        self.shared.cursors.lock().allow_departure(self.id);
         self.shared.wake_member();
     }
 }

@@ -8,7 +8,6 @@ use super::{
 };
 use crate::{
     Delivery, Failure, HandlerResult, RecordId, Work,
-    connection::pool::lock,
     runner::{Claim, Claimed, Input, Intake, OnCancel, Outcome, Runner, Source},
 };
 use highwater_protocol::{Error, Result};
@@ -130,7 +129,7 @@ impl GroupConsumer {
 
     #[cfg(feature = "node")]
     pub(crate) fn fetch_for_concurrent_handlers(&self) {
-        lock(&self.consumer.shared.cursors).is_concurrent = true;
+        self.consumer.shared.cursors.lock().is_concurrent = true;
     }
 
     /// Runs an [`Intake`] on this consumer, and then waits until it has left its group.
@@ -176,7 +175,7 @@ impl Source for Arc<SharedConsumer> {
 
         let received = Received(ready!(self.consumer.lock().poll_batch(cx, 1))?);
         let ownership = received.ownership();
-        let mut cursors = lock(&ownership.shared.cursors);
+        let mut cursors = ownership.shared.cursors.lock();
         cursors.begin_handling(ownership.partition);
         if cursors.needs_fetch(ownership.partition) {
             ownership.shared.fetcher_wakeup.notify_one();
@@ -218,13 +217,13 @@ impl RecordClaim {
     }
 
     fn handle_failure(&self, failure: Failure) {
-        if failure.is_interruption() && (self.is_lost || lock(&self.shared().cursors).is_draining) {
+        if failure.is_interruption() && (self.is_lost || self.shared().cursors.lock().is_draining) {
             return;
         }
 
         if failure.is_permanent() || !self.retries() {
             // Another loop may be about to take a record.
-            lock(&self.shared().cursors).set_paused(self.ownership.partition, true);
+            self.shared().cursors.lock().set_paused(self.ownership.partition, true);
             let _ = self.consumer.failure.set(failure.into_error(&self.id));
             return;
         }
@@ -257,7 +256,7 @@ impl Claim for RecordClaim {
     }
 
     fn ends_with_requester(&self) -> bool {
-        self.retries() && lock(&self.shared().cursors).responder_clock_ms.is_some()
+        self.retries() && self.shared().cursors.lock().responder_clock_ms.is_some()
     }
 
     fn take_input(&mut self) -> Option<Input> {
@@ -277,7 +276,7 @@ impl Claim for RecordClaim {
         }
         self.received = None;
 
-        let is_revoked = lock(&self.shared().cursors).end_handling(self.ownership.partition);
+        let is_revoked = self.shared().cursors.lock().end_handling(self.ownership.partition);
         if is_revoked {
             self.shared().wake_member();
         }

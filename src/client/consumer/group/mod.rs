@@ -18,7 +18,6 @@ use super::{
 };
 use crate::{
     ClientState, ConsumeError, Unfinished,
-    connection::pool::lock,
     shutdown::{Component, Phase},
 };
 use futures_util::{Stream, future::BoxFuture};
@@ -92,7 +91,7 @@ impl GroupConsumer {
     }
 
     pub(crate) fn become_responder(&self) {
-        lock(&self.consumer.shared.cursors).responder_clock_ms = Some(0);
+        self.consumer.shared.cursors.lock().responder_clock_ms = Some(0);
     }
 
     pub(crate) fn client(&self) -> &Arc<ClientState> {
@@ -195,7 +194,7 @@ impl GroupConsumer {
             Poll::Ready(Err(error)) if error.is_transient() => Ok(Event::Unavailable(error.into())),
             Poll::Ready(Err(error)) => Err(error.into()),
             // After a session timeout the cursors were not consulted, and may report lost partitions.
-            Poll::Pending => match change.or_else(|| lock(&shared.cursors).next_change()) {
+            Poll::Pending => match change.or_else(|| shared.cursors.lock().next_change()) {
                 Some(change) => Ok(Event::from_change(change, shared)),
                 None => {
                     self.consumer.reads.end();
@@ -323,10 +322,10 @@ impl Component for Drain {
     fn shut_down(self: Arc<Self>) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
             let shared = &self.0;
-            lock(&shared.cursors).is_draining = true;
+            shared.cursors.lock().is_draining = true;
             loop {
                 let settled = shared.records_settled.notified();
-                if shared.is_closed() || !lock(&shared.cursors).has_records_in_progress() {
+                if shared.is_closed() || !shared.cursors.lock().has_records_in_progress() {
                     return Ok(());
                 }
                 settled.await;
@@ -335,7 +334,7 @@ impl Component for Drain {
     }
 
     fn abandon(&self, unfinished: &mut Unfinished) {
-        unfinished.running.extend(lock(&self.0.cursors).records_in_progress());
+        unfinished.running.extend(self.0.cursors.lock().records_in_progress());
     }
 }
 

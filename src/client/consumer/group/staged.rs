@@ -5,7 +5,7 @@
 
 use super::{super::ConsumerState, Batch, Received};
 use crate::{
-    connection::pool::{lock, unexpected_response},
+    connection::pool::unexpected_response,
     consumer::{cursors::ClaimsError, member::Membership},
 };
 use highwater_protocol::{
@@ -56,7 +56,7 @@ impl StagedOffsets {
         // Read first: a later generation would also be valid for a partition that was lost and assigned again.
         let generation = membership.generation();
         let claims: Vec<_> = batches.iter_mut().map(|batch| &*batch.claims.get_mut()).collect();
-        let offsets = lock(&shared.cursors).offsets_covering(&claims).map_err(|error| match error {
+        let offsets = shared.cursors.lock().offsets_covering(&claims).map_err(|error| match error {
             ClaimsError::Lost => lost_partition_error(),
             ClaimsError::EarlierRecord { topic, partition, offset } => {
                 let message = format!("transaction aborted: {topic}/{partition} at offset {offset} is not done yet");
@@ -88,7 +88,7 @@ impl StagedOffsets {
     /// Marks the records as done, because the transaction has committed.
     pub(crate) fn committed(mut self) {
         if !Bug::OffsetsAfterCommit.is_injected() {
-            let mut cursors = lock(&self.shared.cursors);
+            let mut cursors = self.shared.cursors.lock();
             self.commit.offsets.iter().for_each(|offset| cursors.mark_committed(offset));
         }
         self.batches.drain(..).for_each(Batch::finish);

@@ -124,7 +124,7 @@ impl crate::Client {
 pub(crate) struct Liveness {
     pub(super) connection: Arc<dyn Connection>,
     pub(super) link: Arc<Link>,
-    host: Arc<dyn Host>,
+    pub(super) host: Arc<dyn Host>,
     responses: AtomicU64,
     is_isolated: AtomicBool,
     /// The end of the last probe; `None` while one is in flight.

@@ -28,7 +28,7 @@ use highwater_protocol::{
     api::{Code, ErrorCode, Hello, Message, Refused, Welcome},
     clock,
     types::NodeId,
-    wire::{Connection, Frame, FrameReceiver, FrameStream, StreamClosed},
+    wire::{Frame, FrameReceiver, FrameStream, StreamClosed},
 };
 use highwater_util::{Backoff, Bug};
 use parking_lot::Mutex;
@@ -380,9 +380,7 @@ impl ConnectionPool {
             welcome,
             welcomed_at: clock::now(),
             connectivity: self.connectivity.clone(),
-            liveness: Liveness::new(connection.clone(), self.link.clone(), self.host.clone()),
-            connection,
-            host: self.host.clone(),
+            liveness: Liveness::new(connection, self.link.clone(), self.host.clone()),
             counters: self.counters.clone(),
             idle_streams: Mutex::new(vec![stream]),
             pipelines: Mutex::default(),
@@ -413,9 +411,7 @@ pub(crate) struct NodeConnection {
     pub(crate) welcome: Welcome,
     welcomed_at: Instant,
     connectivity: Arc<Connectivity>,
-    pub(crate) connection: Arc<dyn Connection>,
     pub(crate) liveness: Arc<Liveness>,
-    host: Arc<dyn Host>,
     counters: Arc<Counters>,
     idle_streams: Mutex<Vec<FrameStream>>,
     pipelines: Mutex<BTreeMap<usize, Pipeline>>,
@@ -448,7 +444,7 @@ impl NodeConnection {
     fn close(&self) {
         self.closed_by_client.store(true, Relaxed);
         self.broken.store(true, Relaxed);
-        self.connection.close("client closed");
+        self.liveness.connection.close("client closed");
     }
 
     /// Closes the connection after a failure; it is never used again.
@@ -457,7 +453,7 @@ impl NodeConnection {
             Counters::increment(&self.counters.connections_lost);
             tracing::debug!(node = %self.node(), reason = reason, "connection lost");
             self.connectivity.record_disconnection(self.node(), reason);
-            self.connection.close(reason);
+            self.liveness.connection.close(reason);
         }
     }
 
@@ -533,7 +529,7 @@ impl NodeConnection {
         let idle = self.idle_streams.lock().pop();
         match idle {
             Some(stream) => Ok(stream),
-            None => self.connection.open().await,
+            None => self.liveness.connection.open().await,
         }
     }
 
@@ -565,7 +561,7 @@ impl NodeConnection {
 
     /// Opens a new stream for a push subscription, on which the node streams records to a consumer.
     pub(crate) async fn open_stream(&self) -> Result<FrameStream, RequestError> {
-        self.connection.open().await.map_err(|closed| self.handle_stream_closed(&closed))
+        self.liveness.connection.open().await.map_err(|closed| self.handle_stream_closed(&closed))
     }
 
     /// Returns the pipeline for produce requests that `key` maps to, and starts it if needed. `response_timeout` is the
@@ -584,7 +580,7 @@ impl NodeConnection {
         };
         let (pipeline, driver) =
             Pipeline::new(self.liveness.clone(), response_timeout, self.in_flight_bytes.clone(), on_close);
-        self.host.spawn(Box::pin(driver));
+        self.liveness.host.spawn(Box::pin(driver));
         pipelines.insert(key % PIPELINES_MAX, pipeline.clone());
         pipeline
     }
@@ -619,7 +615,7 @@ mod tests {
     use super::*;
     use crate::testing::TestHost;
     use futures_util::future::BoxFuture;
-    use highwater_protocol::api::Metadata;
+    use highwater_protocol::{api::Metadata, wire::Connection};
 
     /// Fake connection on which opening a stream never completes, as if all streams were in use.
     struct SaturatedConnection;
@@ -692,9 +688,7 @@ mod tests {
             welcome: Welcome::default(),
             welcomed_at: clock::now(),
             connectivity: Arc::default(),
-            connection: Arc::new(SaturatedConnection),
             liveness: Liveness::new(Arc::new(SaturatedConnection), Arc::default(), Arc::new(TestHost::new(1))),
-            host: Arc::new(TestHost::new(1)),
             counters: Arc::default(),
             idle_streams: Mutex::default(),
             pipelines: Mutex::default(),

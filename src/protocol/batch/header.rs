@@ -20,7 +20,8 @@ pub(super) const LENGTH_PREFIX_LEN: usize = 12;
 /// Position of the first byte that the checksum covers.
 pub(super) const CRC_START: usize = 21;
 
-const CODEC_MASK: u16 = 0b111;
+/// The bits of a batch's attributes that hold its codec.
+pub(super) const CODEC_MASK: u16 = 0b111;
 pub(super) const LOG_APPEND_TIME: u16 = 1 << 3;
 pub(super) const TRANSACTIONAL: u16 = 1 << 4;
 pub(super) const CONTROL: u16 = 1 << 5;

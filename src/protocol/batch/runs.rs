@@ -2,13 +2,11 @@
 
 use super::{
     Batch, EncodedRecords, Header, Producer,
-    header::{CRC_START, HEADER_LEN, LENGTH_PREFIX_LEN, LOG_APPEND_TIME},
+    header::{CODEC_MASK, CRC_START, HEADER_LEN, LENGTH_PREFIX_LEN, LOG_APPEND_TIME},
 };
 use crate::types::{ProducerId, TransactionOutcome};
 use std::ops::Range;
 
-/// The bits of a batch's attributes that hold its codec.
-const CODEC_BITS: u16 = 0b111;
 /// The size below which records are not worth compressing, in bytes.
 const COMPRESSED_BYTES_MIN: usize = 256;
 
@@ -32,9 +30,9 @@ impl Batch {
         if self.header.producer_id == -1 {
             return self.clone();
         }
-        let attributes = self.header.attributes & (CODEC_BITS | LOG_APPEND_TIME);
+        let attributes = self.header.attributes & (CODEC_MASK | LOG_APPEND_TIME);
         let header = Header { attributes, producer_id: -1, producer_epoch: -1, base_sequence: -1, ..self.header };
-        Self::assemble(header, &self.bytes[HEADER_LEN..])
+        self.with_header(header)
     }
 
     /// Whether compaction has removed records between the first and the last of this batch. Only Kafka's consumers

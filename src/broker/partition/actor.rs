@@ -257,33 +257,6 @@ impl PartitionLogic {
             epoch != watermarks.epoch || !status.open,
         );
     }
-
-    fn handle_in_any_role(&mut self, machine: &PartitionMachine, status: &RaftStatus, request: Request) {
-        match request {
-            Request::Inspect(inspection) => (inspection.0)(machine),
-            Request::Park(park) => self.park(status, park),
-            Request::Unpark { token } => {
-                observe::waiter_unparked(&self.shared, token);
-                self.waiters.unpark(token);
-            }
-            Request::Produce(produce) => {
-                produce.slot.respond(Err(ProduceError::NotLeader { leader: status.leader, epoch: status.term }));
-            }
-            Request::Restore(_, pending) => {
-                pending.respond(Err(ProduceError::NotLeader { leader: status.leader, epoch: status.term }));
-            }
-            Request::Barrier(slot) => {
-                slot.respond(Err(Unavailable::NotLeader { leader: status.leader, epoch: status.term }))
-            }
-            Request::SetQuorumLost(quorum_lost) => self.quorum_lost = quorum_lost && status.leading,
-            // The dropped reply slot tells the requester that this replica does not lead.
-            Request::Queue(_) | Request::EndOfEpoch(..) | Request::ListProducers(_) => {}
-            Request::ListTransactions(..) | Request::Execute(..) => {}
-            Request::Propose(_) | Request::ExpireProducers(_) => {}
-            #[cfg(any(test, feature = "testing"))]
-            Request::Panic => panic!("panic requested by a test"),
-        }
-    }
 }
 
 impl ReplicaLogic for PartitionLogic {
@@ -345,15 +318,38 @@ impl ReplicaLogic for PartitionLogic {
                 }
             }
             Request::Park(_) | Request::Unpark { .. } | Request::SetQuorumLost(_) | Request::Inspect(_) => {
-                self.handle_in_any_role(machine, status, request)
+                self.handle_as_follower(machine, status, request)
             }
             #[cfg(any(test, feature = "testing"))]
-            Request::Panic => self.handle_in_any_role(machine, status, request),
+            Request::Panic => self.handle_as_follower(machine, status, request),
         }
     }
 
     fn handle_as_follower(&mut self, machine: &PartitionMachine, status: &RaftStatus, request: Request) {
-        self.handle_in_any_role(machine, status, request);
+        match request {
+            Request::Inspect(inspection) => (inspection.0)(machine),
+            Request::Park(park) => self.park(status, park),
+            Request::Unpark { token } => {
+                observe::waiter_unparked(&self.shared, token);
+                self.waiters.unpark(token);
+            }
+            Request::Produce(produce) => {
+                produce.slot.respond(Err(ProduceError::NotLeader { leader: status.leader, epoch: status.term }));
+            }
+            Request::Restore(_, pending) => {
+                pending.slot.respond(Err(ProduceError::NotLeader { leader: status.leader, epoch: status.term }));
+            }
+            Request::Barrier(slot) => {
+                slot.respond(Err(Unavailable::NotLeader { leader: status.leader, epoch: status.term }))
+            }
+            Request::SetQuorumLost(quorum_lost) => self.quorum_lost = quorum_lost && status.leading,
+            // The dropped reply slot tells the requester that this replica does not lead.
+            Request::Queue(_) | Request::EndOfEpoch(..) | Request::ListProducers(_) => {}
+            Request::ListTransactions(..) | Request::Execute(..) => {}
+            Request::Propose(_) | Request::ExpireProducers(_) => {}
+            #[cfg(any(test, feature = "testing"))]
+            Request::Panic => panic!("panic requested by a test"),
+        }
     }
 
     fn on_applied(&mut self, machine: &PartitionMachine, entry: &AppliedEntry<'_, Self>) -> EntryAnnotation {
@@ -456,28 +452,26 @@ impl ReplicaLogic for PartitionLogic {
     ) {
         let leader = status.leader;
         let epoch = status.term;
+        let unavailable = |outcome: Outcome<Self>| match outcome {
+            Outcome::NoQuorum => Unavailable::NoQuorum,
+            Outcome::Stopped => Unavailable::Gone,
+            _ => Unavailable::NotLeader { leader, epoch },
+        };
+
         match slot {
             PendingRequest::Internal => {}
             PendingRequest::Execute(slot) => slot.respond(match outcome {
                 Outcome::Applied(_, reply) => Ok(reply),
-                Outcome::NoQuorum => Err(Unavailable::NoQuorum),
-                Outcome::Stopped => Err(Unavailable::Gone),
-                Outcome::NotLeader | Outcome::Unknown | Outcome::BarrierPassed => {
-                    Err(Unavailable::NotLeader { leader, epoch })
-                }
+                other => Err(unavailable(other)),
             }),
             PendingRequest::Restore { pending, sets_log_start } => {
                 self.is_setting_log_start &= !sets_log_start;
-                pending.respond(restore::step_result(outcome, machine, status));
+                pending.slot.respond(restore::step_result(outcome, machine, status));
             }
             PendingRequest::Queue(pending) => self.completed.push(pending.complete(outcome, status)),
             PendingRequest::Barrier(slot) => slot.respond(match outcome {
                 Outcome::BarrierPassed => Ok(()),
-                Outcome::NoQuorum => Err(Unavailable::NoQuorum),
-                Outcome::Stopped => Err(Unavailable::Gone),
-                Outcome::NotLeader | Outcome::Unknown | Outcome::Applied(..) => {
-                    Err(Unavailable::NotLeader { leader, epoch })
-                }
+                other => Err(unavailable(other)),
             }),
             PendingRequest::Batch(waiting) => waiting.record_result(match outcome {
                 Outcome::Applied(at, Reply::Produced { base_offset, duplicate, .. }) => {

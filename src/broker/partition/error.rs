@@ -47,7 +47,7 @@ pub enum ProduceError {
     Gone,
 }
 
-impl LostResponse for Result<super::Produced, ProduceError> {
+impl<T> LostResponse for Result<T, ProduceError> {
     fn lost() -> Self {
         Err(ProduceError::OutcomeUnknown { leader: None, epoch: 0 })
     }

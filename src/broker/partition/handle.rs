@@ -317,18 +317,18 @@ impl Handle {
 
     /// Appends batches; a replica that does not lead rejects them.
     pub fn produce(&self, produce: Produce) {
-        self.0.address.send(Request::Produce(produce));
+        self.send(Request::Produce(produce));
     }
 
     /// Registers a waiter to be woken once. If the high watermark is already far enough, the waiter is woken in the
     /// actor's next turn.
     pub fn park(&self, park: ParkRequest) {
-        self.0.address.send(Request::Park(park));
+        self.send(Request::Park(park));
     }
 
     /// Removes the waiter with this token without waking it. Does nothing if the waiter was woken already.
     pub fn unpark(&self, token: u64) {
-        self.0.address.send(Request::Unpark { token });
+        self.send(Request::Unpark { token });
     }
 }
 
@@ -341,22 +341,14 @@ impl Handle {
 
     /// Like [`read`](Self::read). With `keeps_gaps`, compacted batches are not split into runs of consecutive records.
     pub(crate) fn read_batches(&self, offset: u64, bytes_max: usize, keeps_gaps: bool) -> ReadResult {
-        let watermarks = self.watermarks();
-        match watermarks.role {
-            Role::Gone => {
-                return ReadResult::Rejected(FetchError::NotLeader {
-                    leader: watermarks.leader,
-                    epoch: watermarks.epoch,
-                });
-            }
-            Role::Leader | Role::Follower if !watermarks.ready => {
-                return ReadResult::Rejected(FetchError::NotReady { epoch: watermarks.epoch });
-            }
-            Role::Leader | Role::Follower => {}
+        let Watermarks { log_start: start, high_watermark: end, epoch, role, ready, leader, .. } = self.watermarks();
+        if role == Role::Gone {
+            return ReadResult::Rejected(FetchError::NotLeader { leader, epoch });
+        }
+        if !ready {
+            return ReadResult::Rejected(FetchError::NotReady { epoch });
         }
 
-        let start = watermarks.log_start;
-        let end = watermarks.high_watermark;
         if offset < start {
             return ReadResult::Rejected(FetchError::OutOfRange { offset, log_start: start });
         }
@@ -375,12 +367,12 @@ impl Handle {
             (None, Some(_)) => {
                 let handle = self.clone();
                 ReadResult::FromDisk(Box::pin(async move {
-                    let read = handle.read_stored(watermarks.epoch, offset, end, bytes_max).await;
+                    let read = handle.read_stored(epoch, offset, end, bytes_max).await;
                     let batches = read.map_err(|error| handle.unless_gone(error))?;
                     Ok(if keeps_gaps { batches } else { serve::split_at_gaps(batches, offset, bytes_max) })
                 }))
             }
-            (None, None) => ReadResult::Rejected(FetchError::NotReady { epoch: watermarks.epoch }),
+            (None, None) => ReadResult::Rejected(FetchError::NotReady { epoch }),
         }
     }
 
@@ -543,13 +535,13 @@ impl Handle {
     /// Expires idle producers, if this replica leads and the partition remembers more than `limits::PRODUCERS_KEPT`
     /// producers.
     pub fn expire_producers(&self, expire: machine::ExpireProducers) {
-        self.0.address.send(Request::ExpireProducers(expire));
+        self.send(Request::ExpireProducers(expire));
     }
 
     /// Makes the replica's next turn panic; only for tests of failure handling.
     #[cfg(any(test, feature = "testing"))]
     pub fn panic(&self) {
-        self.0.address.send(Request::Panic);
+        self.send(Request::Panic);
     }
 
     /// Notes that a client is waiting for the partition to get a leader.
@@ -565,7 +557,7 @@ impl Handle {
         self.hand_over_queues().await;
         let result = raft.transfer(target).await;
         // This replica may still lead even after a success: it may have been the target.
-        self.resume_queues();
+        self.send_to_queues(queue::Request::Resume);
         result
     }
 
@@ -576,7 +568,7 @@ impl Handle {
     /// Notifies a leader whether it has lost its quorum: most replicas are damaged, and no majority responds. Such a
     /// leader serves nothing.
     pub fn set_quorum_lost(&self, quorum_lost: bool) {
-        self.0.address.send(Request::SetQuorumLost(quorum_lost));
+        self.send(Request::SetQuorumLost(quorum_lost));
     }
 
     /// Advances the log start to `offset`, and waits until that has taken effect.
@@ -586,7 +578,7 @@ impl Handle {
 
     /// Proposes a command if this replica leads, without waiting for the outcome.
     pub fn propose(&self, command: Command) {
-        self.0.address.send(Request::Propose(command));
+        self.send(Request::Propose(command));
     }
 }
 

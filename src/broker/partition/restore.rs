@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     replica::{Outbox, Outcome, RaftStatus},
-    runtime::{BytePermit, LostResponse, ReplySlot},
+    runtime::{BytePermit, ReplySlot},
 };
 use highwater_protocol::batch::Batch;
 use highwater_raft::machine::Command;
@@ -32,26 +32,12 @@ pub(crate) enum RestoreStep {
     Archive(Command),
 }
 
-/// The end of the log after a step.
-pub(crate) struct RestoreResponse(Result<u64, ProduceError>);
-
-impl LostResponse for RestoreResponse {
-    fn lost() -> Self {
-        Self(Err(ProduceError::OutcomeUnknown { leader: None, epoch: 0 }))
-    }
-}
-
 /// A request that waits for the last command of its step.
 #[derive(Debug)]
 pub(crate) struct PendingRestore {
-    slot: ReplySlot<RestoreResponse>,
+    /// Gets the end of the log after the step.
+    pub(super) slot: ReplySlot<Result<u64, ProduceError>>,
     _permit: BytePermit,
-}
-
-impl PendingRestore {
-    pub(super) fn respond(self, result: Result<u64, ProduceError>) {
-        self.slot.respond(RestoreResponse(result));
-    }
 }
 
 impl Handle {
@@ -63,10 +49,7 @@ impl Handle {
     ) -> impl Future<Output = Result<u64, ProduceError>> + use<> {
         let (slot, response) = ReplySlot::channel();
         self.send(Request::Restore(step, PendingRestore { slot, _permit: permit }));
-        async move {
-            let RestoreResponse(result) = response.await;
-            result
-        }
+        response
     }
 }
 
@@ -74,10 +57,10 @@ impl PartitionLogic {
     pub(super) fn restore(&mut self, step: RestoreStep, pending: PendingRestore, outbox: &mut Outbox<Self>) {
         // Nothing may follow a `StartAt` in its entry.
         if self.is_setting_log_start || self.quorum_lost {
-            return pending.respond(Err(ProduceError::NoQuorum));
+            return pending.slot.respond(Err(ProduceError::NoQuorum));
         }
         if self.lacks_space_for_records() {
-            return pending.respond(Err(ProduceError::DiskFull));
+            return pending.slot.respond(Err(ProduceError::DiskFull));
         }
 
         let sets_log_start = matches!(step, RestoreStep::SetLogStart(_) | RestoreStep::Archive(_));
@@ -89,7 +72,7 @@ impl PartitionLogic {
             }
             RestoreStep::Append(from, batches) => match append_commands(from, &batches) {
                 Ok(commands) => commands,
-                Err(rejection) => return pending.respond(Err(rejection.into())),
+                Err(rejection) => return pending.slot.respond(Err(rejection.into())),
             },
         };
         let Some(last) = commands.pop() else { return };

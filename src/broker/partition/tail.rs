@@ -15,7 +15,7 @@
 
 use super::handle::ServedBatch;
 use arc_swap::ArcSwap;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
     sync::{
@@ -57,12 +57,8 @@ impl TailBudget {
         self.0.limit
     }
 
-    fn lock_eviction_order(&self) -> MutexGuard<'_, VecDeque<(Weak<TailState>, Weak<Chunk>)>> {
-        self.0.eviction_order.lock()
-    }
-
     fn add_to_eviction_order(&self, tail: &Arc<TailState>, chunk: &Arc<Chunk>) {
-        let mut order = self.lock_eviction_order();
+        let mut order = self.0.eviction_order.lock();
         // An idle partition's chunk may stay at the front for ever, so dropped chunks are searched for everywhere.
         if order.len() == order.capacity() {
             order.retain(|(_, chunk)| chunk.strong_count() > 0);
@@ -75,7 +71,7 @@ impl TailBudget {
     /// Drops the oldest chunks of the node until the rest is within the limit.
     fn evict_to_limit(&self) {
         while self.used() > self.0.limit {
-            let Some((tail, chunk)) = self.lock_eviction_order().pop_front() else { return };
+            let Some((tail, chunk)) = self.0.eviction_order.lock().pop_front() else { return };
             if let (Some(tail), Some(chunk)) = (tail.upgrade(), chunk.upgrade()) {
                 tail.evict_through(&chunk);
             }
@@ -126,14 +122,10 @@ impl Chunk {
 }
 
 impl TailState {
-    fn lock_for_write(&self) -> MutexGuard<'_, ()> {
-        self.write_lock.lock()
-    }
-
     /// Appends a batch; returns the new chunk if the batch started one.
     fn append(&self, batch: ServedBatch) -> Option<Arc<Chunk>> {
         let len = u64::try_from(batch.bytes_len()).expect("batch size fits in u64");
-        let _guard = self.lock_for_write();
+        let _guard = self.write_lock.lock();
         let chunks = self.chunks.load();
 
         let last = chunks.last().and_then(|chunk| Some((chunk, chunk.batches().next_back()?.end_offset)));
@@ -167,7 +159,7 @@ impl TailState {
 
     /// Drops a chunk and all older ones; does nothing if the chunk was dropped already.
     fn evict_through(&self, chunk: &Arc<Chunk>) {
-        let _guard = self.lock_for_write();
+        let _guard = self.write_lock.lock();
         let chunks = self.chunks.load();
         if let Some(index) = chunks.iter().position(|known| Arc::ptr_eq(known, chunk)) {
             self.release_budget(&chunks[..=index]);
@@ -199,7 +191,7 @@ impl TailCache {
 
     /// Drops all cached batches.
     pub(super) fn clear(&self) {
-        let _guard = self.0.lock_for_write();
+        let _guard = self.0.write_lock.lock();
         self.0.release_budget(&self.0.chunks.swap(Arc::default()));
     }
 
@@ -344,7 +336,7 @@ mod tests {
         for _ in 0..1_000 {
             TailCache::new(budget.clone()).push(batch(0, 1, 100));
         }
-        assert!(budget.lock_eviction_order().len() < 10);
+        assert!(budget.0.eviction_order.lock().len() < 10);
         assert!(idle.read(0, 1, 1).is_some());
     }
 }

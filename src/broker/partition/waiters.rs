@@ -170,9 +170,15 @@ impl Waiters {
     /// Delivers the wake-ups queued since the last call, and passes every wake-up to `on_wakeup`. Called after
     /// producers are acknowledged.
     pub fn deliver_wakeups(&mut self, on_wakeup: impl FnMut(&Wakeup)) {
-        let wakeups = std::mem::take(&mut self.wakeups);
-        wakeups.by_target.iter().flat_map(|(_, target_wakeups)| target_wakeups).for_each(on_wakeup);
-        wakeups.deliver();
+        let by_target = std::mem::take(&mut self.wakeups).by_target;
+        by_target.iter().flat_map(|(_, target_wakeups)| target_wakeups).for_each(on_wakeup);
+        for (target, wakeups) in by_target {
+            if wakeups.len() <= limits::WAKEUPS_PER_MESSAGE_MAX {
+                target.wake(wakeups);
+            } else {
+                wakeups.chunks(limits::WAKEUPS_PER_MESSAGE_MAX).for_each(|chunk| target.wake(chunk.to_vec()));
+            }
+        }
     }
 
     /// Returns the number of parked waiters.
@@ -210,16 +216,6 @@ impl PendingWakeups {
         match self.by_target.get_mut(index) {
             Some((_, wakeups)) => wakeups.push(wakeup),
             None => self.by_target.push((target, vec![wakeup])),
-        }
-    }
-
-    fn deliver(self) {
-        for (target, wakeups) in self.by_target {
-            if wakeups.len() <= limits::WAKEUPS_PER_MESSAGE_MAX {
-                target.wake(wakeups);
-            } else {
-                wakeups.chunks(limits::WAKEUPS_PER_MESSAGE_MAX).for_each(|chunk| target.wake(chunk.to_vec()));
-            }
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     partition::Partitions,
     runtime::{Delays, Env, PeerClient, PeerClientError, Service},
 };
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use highwater_protocol::api::PeerPath;
 use highwater_protocol::types::NodeId;
@@ -74,9 +74,7 @@ impl PeerClient for Peers {
         // A dead lane or a silent peer fails the request earlier.
         let timeout = timeout.saturating_add(slowest_transfer(request.len() as u64));
         Box::pin(async move {
-            let mut header = BytesMut::with_capacity(1);
-            header.put_u8(service as u8);
-            let body = Payload::new([header.freeze(), request]);
+            let body = Payload::new([Bytes::from(vec![service as u8]), request]);
             // A node whose data connection is slow or down must still report that, and learn who leads.
             let is_gossip = service == Service::Gossip;
             let lane = if is_gossip && host.delays().has_slow_link_to(to.into()) { Lane::Control } else { Lane::Data };

@@ -139,16 +139,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     }
 
     let stored: StoredPartition = highwater_protocol::types::decode(body).map_err(|e| damaged(e.to_string()))?;
-    let StoredPartition {
-        log_start,
-        next_offset,
-        timestamp_ms: stamp_ms,
-        epochs,
-        producers,
-        queues,
-        queues_version,
-        ..
-    } = stored;
+    let StoredPartition { log_start, next_offset, timestamp_ms, epochs, producers, queues, queues_version, .. } =
+        stored;
 
     if i64::try_from(next_offset).is_err() {
         return Err(damaged(format!("next offset {next_offset} is out of range")));
@@ -165,7 +157,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
     let epochs = EpochHistory::from_list(epochs).ok_or_else(|| damaged("leader epochs are not ascending".into()))?;
 
     let mut states = BTreeMap::new();
-    for (id, StoredProducer { epoch, timestamp_ms: stamp_ms, batches }) in producers {
+    for (id, StoredProducer { epoch, timestamp_ms, batches }) in producers {
         if batches.len() > limits::PRODUCER_BATCHES_REMEMBERED as usize {
             return Err(damaged(format!("producer {id} has too many batches ({})", batches.len())));
         }
@@ -178,12 +170,12 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
             records,
             base_offset,
         });
-        states.insert(id, ProducerState { epoch, timestamp_ms: stamp_ms, batches: batches.collect() });
+        states.insert(id, ProducerState { epoch, timestamp_ms, batches: batches.collect() });
     }
     let producers = ProducerTable::from_map(states)
         .ok_or_else(|| damaged("a producer has no batches, or two producers have the same last batch".into()))?;
 
-    let log = LogPosition { log_start, next_offset, timestamp_ms: stamp_ms };
+    let log = LogPosition { log_start, next_offset, timestamp_ms };
     let is_upgraded = *version == CHECKPOINT_VERSION_UPGRADED_QUEUES || stored.has_upgraded_queues;
     let queues = Queues::from_stored(queues, queues_version, is_upgraded, log)
         .map_err(damaged)?
@@ -203,7 +195,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<PartitionMachine, Damaged> {
         transactions,
         log_start,
         next_offset,
-        timestamp_ms: stamp_ms,
+        timestamp_ms,
         epochs,
         producers,
         queues,

@@ -154,7 +154,7 @@ impl PartitionMachine {
 
     /// Returns the number of idempotent producers that the partition remembers.
     pub fn producer_count(&self) -> usize {
-        self.producers.len()
+        self.producers.states().len()
     }
 
     /// Returns the remembered producers, each with its last record's sequence number and its last append's time in

@@ -60,12 +60,8 @@ pub(super) struct ProducerState {
 }
 
 impl ProducerState {
-    fn last_batch(&self) -> &AppendedBatch {
-        self.batches.back().expect("a producer has at least one batch")
-    }
-
     fn next_sequence(&self) -> u32 {
-        let last = self.last_batch();
+        let last = self.batches.back().expect("a producer has at least one batch");
         advance_sequence(last.sequence, last.records)
     }
 }
@@ -106,17 +102,10 @@ impl ProducerTable {
         &self.states
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.states.len()
-    }
-
     pub(super) fn list(&self) -> Vec<(Producer, u64)> {
         let last = |(id, state): (&ProducerId, &ProducerState)| {
             // The sequence before the one that is expected.
-            let sequence = advance_sequence(
-                state.next_sequence(),
-                u32::try_from(SEQUENCE_MODULUS - 1).expect("sequence numbers are below 2^31"),
-            );
+            let sequence = advance_sequence(state.next_sequence(), i32::MAX.unsigned_abs());
             (Producer { id: *id, epoch: state.epoch, sequence }, state.timestamp_ms)
         };
         self.states.iter().map(last).collect()
@@ -203,9 +192,7 @@ impl ProducerTable {
     /// forgotten.
     pub(super) fn expire(&mut self, before_ms: u64) -> u32 {
         let mut expired = 0;
-        while let Some((_, id)) = self.by_last_offset.first_key_value()
-            && self.states[id].timestamp_ms < before_ms
-        {
+        while self.oldest_timestamp_ms().is_some_and(|oldest_ms| oldest_ms < before_ms) {
             self.forget_least_recent();
             expired += 1;
         }

@@ -6,10 +6,11 @@
 use super::{
     backlog::{ConsumerId, Demand, Scan},
     leader::{TopicQueues, WatchRequest},
-    machine::{AttachQueue, LeaseHolder, Queues, RangeUpdate, RecordChange, UpdateRecords},
+    machine::{AttachQueue, LeaseHolder, Queues, RecordChange, UpdateRecords},
     records::Disposition,
 };
 use crate::{
+    compaction::Inspection,
     controller::machine::Metadata,
     partition::{Handle, Unavailable},
     runtime::ReplySlot,
@@ -20,7 +21,7 @@ use highwater_protocol::{
     types::{ProducerId, QueueConfig, settings::TopicSettings as _},
 };
 use highwater_raft::machine::Command;
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 use tokio::time::{Duration, Instant};
 
 /// The longest that a planned change of leader waits for the leases to be logged.
@@ -41,6 +42,7 @@ pub(crate) enum Request {
     Inspect(Inspection),
     Propose(Command, QueueReplySlot<u64>),
     HandOver(QueueReplySlot<()>),
+    /// Resumes deliveries if this replica still leads after a planned change of leader.
     Resume,
 }
 
@@ -67,15 +69,6 @@ pub(crate) enum QueueRequest {
     },
     ForwardingError(Option<String>),
     Expire(Arc<[(u64, u64, Disposition)]>),
-}
-
-/// A function that reads the replicated state of the queues.
-pub(crate) struct Inspection(pub(super) Box<dyn FnOnce(&Queues) + Send>);
-
-impl fmt::Debug for Inspection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Inspection")
-    }
 }
 
 /// A connection that wants records.
@@ -287,8 +280,10 @@ impl Handle {
         &self,
         inspect: impl FnOnce(&Queues) -> T + Send + 'static,
     ) -> Result<T, Unavailable> {
-        self.call_queues(|slot| Request::Inspect(Inspection(Box::new(|queues| slot.respond(Ok(inspect(queues)))))))
-            .await
+        let request = |slot: QueueReplySlot<T>| {
+            Request::Inspect(Inspection(Box::new(|machine| slot.respond(Ok(inspect(machine.queue_state()))))))
+        };
+        self.call_queues(request).await
     }
 
     /// Sets or clears the reason why a queue's pending records cannot be forwarded.
@@ -318,22 +313,14 @@ impl Handle {
     /// Removes the records in the offset ranges `first .. end` from a queue, at an operator's request. With `cancel`,
     /// pending records stay. Returns how many records were removed.
     pub async fn purge(&self, queue: u64, records: &[(u64, u64)], cancel: bool) -> Result<u64, Unavailable> {
-        self.change_records(queue, records, if cancel { RecordChange::Cancel } else { RecordChange::Purge }).await
+        let change = if cancel { RecordChange::Cancel } else { RecordChange::Purge };
+        self.propose_and_wait(UpdateRecords::uniform(queue, records.iter().copied(), &change).command()).await
     }
 
     /// Marks the outstanding records in the offset ranges `first .. end` for forwarding. Returns their number.
     pub(crate) async fn commit_records(&self, queue: u64, records: &[(u64, u64)]) -> Result<u64, Unavailable> {
-        self.change_records(queue, records, RecordChange::Due).await
-    }
-
-    async fn change_records(
-        &self,
-        queue: u64,
-        records: &[(u64, u64)],
-        change: RecordChange,
-    ) -> Result<u64, Unavailable> {
-        let update = |(first, end): &(u64, u64)| RangeUpdate { first: *first, end: *end, change: change.clone() };
-        self.propose_and_wait(UpdateRecords { queue, updates: records.iter().map(update).collect() }.command()).await
+        let update = UpdateRecords::uniform(queue, records.iter().copied(), &RecordChange::Due);
+        self.propose_and_wait(update.command()).await
     }
 
     /// Describes a queue. The details lack the timestamp of the oldest record, which only the log has.
@@ -352,10 +339,5 @@ impl Handle {
             // If this fails, the change of leader is like an unplanned one.
             let _ = self.delays().timeout(HAND_OVER_WAIT_MAX, self.call_queues(Request::HandOver)).await;
         }
-    }
-
-    /// Resumes deliveries if this replica still leads after a planned change of leader.
-    pub(crate) fn resume_queues(&self) {
-        self.send_to_queues(Request::Resume);
     }
 }

@@ -177,12 +177,8 @@ impl Backlog {
             connections.remove(id);
         }
 
-        let mut freed = Vec::new();
-        self.affinity.assignments.retain(|key, assignment| {
-            let is_gone = gone.contains(&assignment.consumer.get());
-            freed.extend(is_gone.then_some(*key));
-            !is_gone
-        });
+        let freed = self.affinity.assignments.extract_if(.., |_, assignment| gone.contains(&assignment.consumer.get()));
+        let freed: Vec<u64> = freed.map(|(key, _)| key).collect();
         let moved = freed.into_iter().flat_map(|key| self.affinity.offsets_of(key)).collect();
         self.refresh_all(cursor, moved, now_ms);
     }

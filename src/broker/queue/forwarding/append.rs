@@ -18,7 +18,7 @@ use futures_util::FutureExt as _;
 use highwater_protocol::{
     api::{Code, Refused},
     batch::{self, Batch, BatchError},
-    types::{AckLevel, NodeId, TopicId, TopicPartition, decode, encode},
+    types::{AckLevel, TopicId, TopicPartition, decode, encode},
 };
 use serde::{Deserialize, Serialize};
 use std::{sync::Arc, time::Duration};
@@ -56,14 +56,9 @@ impl AppendResponse {
 }
 
 impl Forwarder {
-    /// Returns the node that leads a partition, as far as this node knows.
-    pub(super) fn leader_of(&self, partition: TopicPartition) -> Option<NodeId> {
-        self.controller.leader_of(partition).map(|(node, _)| node)
-    }
-
     /// Appends batches in order, and waits until a quorum has them.
     pub(super) async fn append(&self, target: TopicPartition, batches: &[Batch], sequence: Sequence) -> AppendResponse {
-        let Some(leader) = self.leader_of(target) else {
+        let Some((leader, _)) = self.controller.leader_of(target) else {
             return AppendResponse::rejected(Code::NotReady, "the target partition has no leader");
         };
         if leader == self.controller.node() {

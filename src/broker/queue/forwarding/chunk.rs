@@ -3,7 +3,7 @@
 
 use crate::queue::{
     history::LetterHeaders,
-    machine::{DeadLetterProducer, Failures, PendingRange, RangeUpdate, RecordChange},
+    machine::{DeadLetterProducer, Failures, PendingRange},
     scheduling,
 };
 use highwater_protocol::{
@@ -88,12 +88,6 @@ impl Selection {
             is_adjacent
         });
         ranges
-    }
-
-    /// Returns the updates that settle the records.
-    pub(super) fn to_updates(&self) -> Vec<RangeUpdate> {
-        let to_update = |(first, end)| RangeUpdate { first, end, change: RecordChange::Forwarded };
-        self.ranges().into_iter().map(to_update).collect()
     }
 
     fn truncate(&mut self, mut count: u64) {

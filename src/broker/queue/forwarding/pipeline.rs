@@ -117,7 +117,7 @@ impl<'a> Pipeline<'a> {
         let source = self.source;
         let target = route.encoder.target();
         let append_error = |reason| PassError::Blocked(format!("failed to append to {}: {reason}", route.target_name));
-        if source.node.leader_of(target).is_none() && !Bug::BuriedWithoutCopy.is_injected() {
+        if source.node.controller.leader_of(target).is_none() && !Bug::BuriedWithoutCopy.is_injected() {
             return Err(append_error("the target partition has no leader".to_owned()));
         }
 

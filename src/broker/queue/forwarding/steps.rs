@@ -12,7 +12,7 @@ use crate::{
     queue::{
         dead_letters,
         history::LetterHeaders,
-        machine::{DeadLetterProducer, QueueCursor, Queues, SetDeadLetterProducer, UpdateRecords},
+        machine::{DeadLetterProducer, QueueCursor, Queues, RecordChange, SetDeadLetterProducer, UpdateRecords},
     },
     runtime::{BytePermit, BytePool},
 };
@@ -312,7 +312,8 @@ impl<'a> Source<'a> {
 
     /// Proposes to settle forwarded records, before the returned future is polled.
     pub(super) fn settle(self, selection: &Selection) -> BoxFuture<'static, Result<u64, Unavailable>> {
-        self.handle.propose_and_wait(UpdateRecords { queue: self.queue, updates: selection.to_updates() }.command())
+        let update = UpdateRecords::uniform(self.queue, selection.ranges(), &RecordChange::Forwarded);
+        self.handle.propose_and_wait(update.command())
     }
 }
 

@@ -140,15 +140,14 @@ impl LeaderQueues {
         let Replica { machine, status, env } = replica;
         let now = clock::now();
         let end = machine.next_offset();
+        if status.ready {
+            self.inherited_end.get_or_insert(end);
+        }
         let mut turn = Turn {
             term: self.term,
             end,
             last_stable: machine.last_stable(),
-            inherited_end: if status.ready {
-                *self.inherited_end.get_or_insert(end)
-            } else {
-                self.inherited_end.unwrap_or(end)
-            },
+            inherited_end: self.inherited_end.unwrap_or(end),
             is_handing_over: self.hand_over.is_some() || machine.mirror().role == MirrorRole::Draining,
             now,
             now_ms: self.clock.advance(now, env.now_ms().max(machine.timestamp_ms())),
@@ -211,7 +210,7 @@ impl LeaderQueues {
                     self.handle_queue_request(replica, id, QueueRequest::Disconnect { owner }, &mut turn);
                 }
             }
-            Request::Inspect(inspect) if replica.status.ready => (inspect.0)(machine.queue_state()),
+            Request::Inspect(inspect) if replica.status.ready => (inspect.0)(machine),
             // Dropping the closure tells the requester that this replica does not lead yet.
             Request::Inspect(_) => {}
             Request::Propose(command, slot) => {

@@ -232,7 +232,8 @@ impl Queue {
         turn: &mut Turn<'_>,
     ) {
         for offsets in offsets.chunks(UPDATES_PER_COMMAND_MAX) {
-            let updates = self.updates_for(offsets, &change);
+            let change_at = |&offset: &u64| Some((offset, change(offset, self.leases.get(offset)?)));
+            let updates = merge_changes(offsets.iter().filter_map(change_at));
             offsets.iter().for_each(|offset| self.leases.update(*offset, |lease| lease.is_busy = true));
             self.proposal(FollowUp::Ended(offsets.to_vec()), Response::None).propose_updates(updates, turn.outbox);
         }
@@ -367,14 +368,6 @@ impl Queue {
         self.reservation.proposed_end = end;
         self.writes_in_flight += 1;
         self.proposal(follow_up, Response::None).propose(reserve.command(), turn.outbox);
-    }
-
-    pub(super) fn updates_for(
-        &self,
-        offsets: &[u64],
-        change: impl Fn(u64, &RecordLease) -> RecordChange,
-    ) -> Vec<RangeUpdate> {
-        merge_changes(offsets.iter().filter_map(|offset| Some((*offset, change(*offset, self.leases.get(*offset)?)))))
     }
 
     /// Returns the updates that write the leases at `offsets`, or their renewals, to the log. A lease with a staged

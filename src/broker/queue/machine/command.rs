@@ -57,22 +57,13 @@ pub struct AttachQueue {
 
 impl From<&QueueSpec> for AttachQueue {
     fn from(queue: &QueueSpec) -> Self {
-        let QueueSpec { id, mode, attempts_max, backoff_ms, lease_ms, start, ttl_ms: _, dead_letter: _ } = queue;
+        let QueueSpec { id, mode, attempts_max, backoff_ms, lease_ms, ref start, ttl_ms: _, dead_letter: _ } = *queue;
         let start = match start {
             Position::Earliest | Position::Time(_) => 0,
             Position::Latest => u64::MAX,
             Position::Offset(offset) => *offset,
         };
-        Self {
-            queue: *id,
-            start,
-            mode: *mode,
-            attempts_max: *attempts_max,
-            backoff_ms: *backoff_ms,
-            lease_ms: *lease_ms,
-            version: 0,
-            is_hold_off: false,
-        }
+        Self { queue: id, start, mode, attempts_max, backoff_ms, lease_ms, version: 0, is_hold_off: false }
     }
 }
 
@@ -122,6 +113,12 @@ pub struct UpdateRecords {
 }
 
 impl UpdateRecords {
+    /// Returns the command that makes the same change to all of the ranges `first .. end`.
+    pub(crate) fn uniform(queue: u64, ranges: impl IntoIterator<Item = (u64, u64)>, change: &RecordChange) -> Self {
+        let update = |(first, end)| RangeUpdate { first, end, change: change.clone() };
+        Self { queue, updates: ranges.into_iter().map(update).collect() }
+    }
+
     /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: UPDATE_RECORDS, body: encode(self) }

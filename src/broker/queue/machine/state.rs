@@ -28,18 +28,14 @@ pub struct Failures {
     #[serde(rename = "r", default)]
     pub reason: Box<str>,
     /// The number of other deliveries: those that were interrupted, or may have happened under an earlier leader.
-    #[serde(rename = "u", default, skip_serializing_if = "is_zero_u32")]
+    #[serde(rename = "u", default, skip_serializing_if = "is_zero")]
     pub uncharged: u32,
     /// How many of the `uncharged` deliveries ended with the loss of the worker, since a worker last survived one.
-    #[serde(rename = "w", default, skip_serializing_if = "is_zero_u32")]
+    #[serde(rename = "w", default, skip_serializing_if = "is_zero")]
     pub lost_workers: u32,
     /// The precautions for the next delivery.
     #[serde(rename = "i", default, skip_serializing_if = "Isolation::is_none")]
     pub isolation: Isolation,
-}
-
-fn is_zero_u32(number: &u32) -> bool {
-    *number == 0
 }
 
 /// How far a record is kept apart from others, to find out whether it crashes its workers.
@@ -99,8 +95,7 @@ impl Failures {
 }
 
 pub(super) fn truncate(text: &str, bytes_max: usize) -> Box<str> {
-    let end = (0..=bytes_max.min(text.len())).rfind(|end| text.is_char_boundary(*end));
-    text[..end.unwrap_or(0)].into()
+    text[..text.floor_char_boundary(bytes_max)].into()
 }
 
 /// The worker that holds a lease, and the terms that it asked for.

@@ -1,5 +1,6 @@
 //! What a record's key and headers mean to a queue: expiry, priority, addressee and filters.
 
+use crate::queue::machine::schedule::parse_time_ms;
 use highwater_protocol::{
     api::{EXPIRY_HEADER, REPLY_DEADLINE_HEADER},
     batch::{EncodedRecord, EncodedRecords, RecordHeader},
@@ -69,12 +70,8 @@ pub(crate) struct ScannedRecord {
 
 /// Applies rules to one record after another.
 pub(super) struct Classifier<'a> {
-    group: &'a GroupName,
-    protocol: QueueProtocol,
-    queue_filter: Option<&'a Filter>,
+    rules: &'a RecordRules,
     worker_filter: Option<&'a Filter>,
-    discarding_filter: Option<&'a Filter>,
-    is_responder: bool,
     now_ms: u64,
     /// A buffer for the headers that filters read.
     headers: Vec<RecordHeader>,
@@ -98,18 +95,8 @@ pub(super) const ABSENT: ScannedRecord = ScannedRecord { disposition: Dispositio
 
 impl<'a> Classifier<'a> {
     pub(super) fn new(rules: &'a RecordRules, now_ms: u64) -> Self {
-        Self {
-            group: &rules.group,
-            protocol: rules.protocol,
-            queue_filter: rules.queue_filter.as_ref(),
-            worker_filter: rules.worker_filter.as_ref(),
-            discarding_filter: rules.discarding_filter.as_ref(),
-            is_responder: rules.is_responder,
-            now_ms,
-            headers: Vec::new(),
-            previous_headers: Vec::new(),
-            previous: UNREADABLE,
-        }
+        let worker_filter = rules.worker_filter.as_ref();
+        Self { rules, worker_filter, now_ms, headers: Vec::new(), previous_headers: Vec::new(), previous: UNREADABLE }
     }
 
     pub(super) fn without_worker_filter(self) -> Self {
@@ -135,7 +122,7 @@ impl<'a> Classifier<'a> {
         let mut replay_target = None;
         let mut is_jms_message = false;
         for (name, value) in record.headers() {
-            if name == EXPIRY_HEADER.as_bytes() || self.is_responder && name == REPLY_DEADLINE_HEADER.as_bytes() {
+            if name == EXPIRY_HEADER.as_bytes() || self.rules.is_responder && name == REPLY_DEADLINE_HEADER.as_bytes() {
                 expiry = value;
             } else if name == PRIORITY_HEADER.as_bytes() {
                 priority = value;
@@ -147,15 +134,17 @@ impl<'a> Classifier<'a> {
                 is_jms_message = true;
             }
         }
-        let target = replay_target.or(target.filter(|_| self.protocol == QueueProtocol::Native));
-        let expiry_ms = expiry.filter(|_| self.protocol.obeys_expiry(is_jms_message)).and_then(parse_time);
+        let target = replay_target.or(target.filter(|_| self.rules.protocol == QueueProtocol::Native));
+        let expiry_ms = expiry.filter(|_| self.rules.protocol.obeys_expiry(is_jms_message)).and_then(parse_time_ms);
 
-        if self.queue_filter.is_some() || self.worker_filter.is_some() || self.discarding_filter.is_some() {
+        let queue_filter = self.rules.queue_filter.as_ref();
+        let discarding_filter = self.rules.discarding_filter.as_ref();
+        if queue_filter.is_some() || self.worker_filter.is_some() || discarding_filter.is_some() {
             records.decode_headers(record, &mut self.headers);
         }
         let matches = |filter: Option<&Filter>| filter.is_none_or(|filter| filter.matches(&self.headers));
-        let is_for_other_queue = target.is_some_and(|name| name != self.group.as_str().as_bytes());
-        let disposition = if is_for_other_queue || !matches(self.queue_filter) || !matches(self.discarding_filter) {
+        let is_for_other_queue = target.is_some_and(|name| name != self.rules.group.as_str().as_bytes());
+        let disposition = if is_for_other_queue || !matches(queue_filter) || !matches(discarding_filter) {
             Disposition::Filtered
         } else if expiry_ms.is_some_and(|expiry_ms| expiry_ms <= self.now_ms) {
             Disposition::Expired
@@ -174,10 +163,5 @@ impl<'a> Classifier<'a> {
 /// Returns the time for which a record was scheduled, in milliseconds since 1970.
 pub(super) fn due_time_ms(record: &EncodedRecord<'_>) -> Option<i64> {
     let (_, value) = record.headers().filter(|(name, _)| *name == SCHEDULE_HEADER.as_bytes()).last()?;
-    parse_time(value?)?.try_into().ok()
-}
-
-/// Parses a time in milliseconds, written in decimal digits.
-fn parse_time(value: &[u8]) -> Option<u64> {
-    str::from_utf8(value).ok()?.parse().ok()
+    parse_time_ms(value?)?.try_into().ok()
 }

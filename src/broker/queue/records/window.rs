@@ -27,25 +27,12 @@ pub(super) struct Window {
 impl Window {
     /// Decompresses and indexes a batch.
     pub(super) fn decode(stored: ServedBatch) -> Self {
-        if stored.is_gap() {
-            return Self {
-                offsets: stored.base_offset..stored.end_offset,
-                records: None,
-                stored: None,
-                is_gap: true,
-                compacted_end: 0,
-            };
-        }
+        let offsets = stored.base_offset..stored.end_offset;
+        let is_gap = stored.is_gap();
 
         let body = || stored.rest.slice(HEADER_LEN - PREFIX_LEN..);
         let records = stored.header().map(|header| EncodedRecords::index(header, &body()));
-        Self {
-            offsets: stored.base_offset..stored.end_offset,
-            records,
-            stored: Some(stored),
-            is_gap: false,
-            compacted_end: 0,
-        }
+        Self { offsets, records, stored: (!is_gap).then_some(stored), is_gap, compacted_end: 0 }
     }
 
     /// Returns the readable records, if the one at `offset` is among them.

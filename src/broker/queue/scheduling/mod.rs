@@ -23,7 +23,7 @@ mod select;
 #[cfg(test)]
 mod tests;
 
-use super::machine::schedule::parse_due_ms;
+use super::machine::schedule::parse_time_ms;
 use crate::{
     controller::{Controller, machine::Metadata},
     partition::{Partitions, Role},
@@ -130,7 +130,7 @@ pub(crate) fn validate(batches: &[Batch], now_ms: u64, bytes_max: u32) -> Result
             if record.header_count > limits::RECORD_HEADERS_MAX {
                 let headers_max = limits::RECORD_HEADERS_MAX;
                 problem = Some(format!("scheduled record has more than {headers_max} headers; send fewer headers"));
-            } else if due.is_some_and(|due| parse_due_ms(due).is_none_or(|due_ms| due_ms > latest_ms)) {
+            } else if due.is_some_and(|due| parse_time_ms(due).is_none_or(|due_ms| due_ms > latest_ms)) {
                 problem = Some(format!(
                     "invalid record header {SCHEDULE_HEADER}: expected a time at most ten years ahead; \
                      send milliseconds since the Unix epoch"

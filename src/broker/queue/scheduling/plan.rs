@@ -8,7 +8,7 @@ use super::{
 use crate::{
     partition::ServedBatch,
     queue::machine::{
-        RangeUpdate, RecordChange, UpdateRecords,
+        RecordChange, UpdateRecords,
         schedule::{DueKey, IdRun, UpdateSchedule, Zone, ZoneChange, visit_scheduled},
     },
 };
@@ -142,12 +142,8 @@ fn holds_back_most(sources: &[ScannedSource], selection: &Selection) -> bool {
 
 /// Returns the command with which a leader marks an update's records as due before the upgrade.
 pub(super) fn to_rejections(update: &UpdateSchedule) -> UpdateRecords {
-    let reject = |run: &IdRun| RangeUpdate {
-        first: run.first,
-        end: run.end,
-        change: RecordChange::Reject { reason: "it was due".into() },
-    };
-    UpdateRecords { queue: update.queue, updates: update.due.iter().map(reject).collect() }
+    let ranges = update.due.iter().map(|run| (run.first, run.end));
+    UpdateRecords::uniform(update.queue, ranges, &RecordChange::Reject { reason: "it was due".into() })
 }
 
 /// Returns the zones of a source's remaining records, in offset order.

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     controller::Controller,
     partition::{FetchError, Handle, Role, Unavailable, archive::DOWNLOAD_WAIT_MAX},
-    queue::machine::{Queues, RangeUpdate, RecordChange, ScheduleIndex, UpdateRecords, schedule::rewrite_scheduled},
+    queue::machine::{Queues, RecordChange, ScheduleIndex, UpdateRecords, schedule::rewrite_scheduled},
     runtime::{Env, Work},
 };
 use futures_util::future::try_join_all;
@@ -270,16 +270,12 @@ impl Scheduler {
         let Plan { unreadable, absent, updates, copies, .. } = plan;
         if let Some((offset, _)) = unreadable.first() {
             tracing::warn!(partition = %self.handle.name(), offset, "dropping unreadable scheduled records");
-            let purge = |(first, end)| RangeUpdate { first, end, change: RecordChange::Purge };
-            let purge = UpdateRecords { queue: self.queue, updates: unreadable.into_iter().map(purge).collect() };
-            self.commit(purge.command()).await?;
+            self.commit(UpdateRecords::uniform(self.queue, unreadable, &RecordChange::Purge).command()).await?;
         }
 
         if !absent.is_empty() {
             let change = if is_upgraded { RecordChange::Skip } else { RecordChange::Expire };
-            let updates = absent.into_iter().map(|(first, end)| RangeUpdate { first, end, change: change.clone() });
-            let skip = UpdateRecords { queue: self.queue, updates: updates.collect() };
-            self.commit(skip.command()).await?;
+            self.commit(UpdateRecords::uniform(self.queue, absent, &change).command()).await?;
         }
 
         for update in updates {

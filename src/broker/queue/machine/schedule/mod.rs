@@ -14,7 +14,7 @@ mod records;
 mod zones;
 
 pub use command::{IdRun, REWRITE_SCHEDULED, UPDATE_SCHEDULE, UpdateSchedule, ZoneChange, rewrite_scheduled};
-pub use records::{ScheduledRecord, batch_cost, parse_due_ms, visit_scheduled};
+pub use records::{ScheduledRecord, batch_cost, parse_time_ms, visit_scheduled};
 pub use zones::{DueKey, Zone, ZoneMap};
 
 use super::{LogPosition, NewState, QueueCursor, QueueEffect, Queues, RangeMap, RangeUpdate, RecordChange};

@@ -28,8 +28,8 @@ pub fn batch_cost(records: u32, bytes: u32) -> u32 {
     records.saturating_mul(RECORD_COST).saturating_add(bytes).max(BATCH_COST_MIN)
 }
 
-/// Parses the value of a [`SCHEDULE_HEADER`].
-pub fn parse_due_ms(value: &[u8]) -> Option<u64> {
+/// Parses a time in milliseconds, written in decimal digits, such as the value of a [`SCHEDULE_HEADER`].
+pub fn parse_time_ms(value: &[u8]) -> Option<u64> {
     str::from_utf8(value).ok()?.parse().ok()
 }
 
@@ -40,7 +40,7 @@ pub fn visit_scheduled(batch: &Batch, mut visit: impl FnMut(ScheduledRecord)) ->
         let [due, copy] = record.values;
         let bytes = u32::try_from(record.bytes).unwrap_or(u32::MAX);
         total_bytes = total_bytes.saturating_add(bytes);
-        let due_ms = due.and_then(parse_due_ms).unwrap_or(0);
+        let due_ms = due.and_then(parse_time_ms).unwrap_or(0);
         visit(ScheduledRecord { index: record.index, bytes, due_ms, copy_of: copy.and_then(parse_schedule_copy) });
     })?;
     Ok(batch_cost(batch.count(), total_bytes))

@@ -59,16 +59,11 @@ impl Leaders {
     /// Records a reported leader if its epoch is newer than the known one, or if it names the node of the known epoch
     /// for the first time.
     pub fn record(&self, group: GroupId, node: Option<NodeId>, epoch: u64) {
-        let changed = {
-            let mut known = self.lock();
-            let known = known.groups.entry(group).or_default();
-            let newer = epoch > known.epoch || (epoch == known.epoch && known.node.is_none() && node.is_some());
-            if newer {
-                *known = Leader { node, epoch };
-            }
-            newer
-        };
-        if changed {
+        let mut table = self.lock();
+        let known = table.groups.entry(group).or_default();
+        if epoch > known.epoch || (epoch == known.epoch && known.node.is_none() && node.is_some()) {
+            *known = Leader { node, epoch };
+            drop(table);
             self.notify_subscribers();
         }
     }
@@ -93,13 +88,10 @@ impl Leaders {
     /// Sets the Raft groups, each with its epoch, that this node leads without reaching a majority. Clients are not
     /// directed here for them.
     pub fn set_isolated(&self, groups: &BTreeMap<GroupId, u64>) {
-        let changed = {
-            let mut known = self.lock();
-            let changed = known.isolated != *groups;
-            known.isolated.clone_from(groups);
-            changed
-        };
-        if changed {
+        let mut table = self.lock();
+        if table.isolated != *groups {
+            table.isolated.clone_from(groups);
+            drop(table);
             self.notify_subscribers();
         }
     }

@@ -54,12 +54,6 @@ struct InFlightProposal<D: ReplicaLogic> {
     slots: Vec<D::Slot>,
 }
 
-/// An entry to be proposed.
-pub(super) struct Proposal {
-    pub(super) n: u64,
-    pub(super) commands: Vec<Command>,
-}
-
 impl<D: ReplicaLogic> Default for ProposalQueue<D> {
     fn default() -> Self {
         Self {
@@ -79,8 +73,8 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
 
     /// Builds the next entry from the waiting commands; `None` if none waits or proposing is paused. `proposal` is the
     /// id under which Raft will report on the entry, and `last_accepted` is the last `n` that apply accepted in this
-    /// term.
-    pub(super) fn next_proposal(&mut self, proposal: u64, last_accepted: u64) -> Option<Proposal> {
+    /// term. Returns the entry's `n` and its commands.
+    pub(super) fn next_proposal(&mut self, proposal: u64, last_accepted: u64) -> Option<(u64, &[Command])> {
         let needs_requeue = self.needs_requeue && !Bug::Unfenced.is_injected();
         let can_propose = !needs_requeue && !self.halted && self.in_flight.back().is_none_or(|entry| entry.handed_over);
         if !can_propose || self.waiting.is_empty() {
@@ -101,7 +95,6 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
             slots.push(slot);
         }
 
-        let retained = commands.clone();
         self.in_flight.push_back(InFlightProposal {
             proposal,
             n,
@@ -110,10 +103,10 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
             index: None,
             failed: false,
             flushed: false,
-            commands: retained,
+            commands,
             slots,
         });
-        Some(Proposal { n, commands })
+        self.in_flight.back().map(|entry| (n, entry.commands.as_slice()))
     }
 
     /// Whether the waiting commands should wait for more, until the entries in flight are applied. A small entry costs
@@ -142,15 +135,11 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
     /// Iterates over the slots of the entries up to `index`, which are now on this replica's disk. No later call
     /// returns them again.
     pub(super) fn mark_flushed(&mut self, index: u64) -> impl Iterator<Item = &mut D::Slot> {
-        let mark_if_new = move |entry: &mut InFlightProposal<D>| {
-            let is_new = !entry.flushed && entry.index.is_some_and(|at| at <= index);
-            entry.flushed |= is_new;
-            is_new
-        };
-        self.in_flight
-            .iter_mut()
-            .filter_map(move |entry| mark_if_new(entry).then_some(entry))
-            .flat_map(|entry| &mut entry.slots)
+        let unflushed = self.in_flight.iter_mut().filter(|entry| !entry.flushed);
+        unflushed.filter(move |entry| entry.index.is_some_and(|at| at <= index)).flat_map(|entry| {
+            entry.flushed = true;
+            &mut entry.slots
+        })
     }
 
     /// Takes the slots of this term's entry `n`, which apply accepted, in the order of its commands.

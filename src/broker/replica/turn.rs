@@ -82,13 +82,6 @@ struct TurnOutput<D: ReplicaLogic> {
     transition: Transition,
 }
 
-/// The result of applying an entry.
-enum ApplyResult<D: ReplicaLogic> {
-    Blank,
-    Skipped { term: u64, n: u64 },
-    Accepted { at: EntryContext, n: u64, replies: Vec<<D::Machine as Machine>::Reply> },
-}
-
 impl<D: ReplicaLogic> LeaderState<D> {
     pub(super) fn new(replica: &mut Replica<D>) -> Self {
         let mut out = Outbox::default();
@@ -113,15 +106,11 @@ impl<D: ReplicaLogic> LeaderState<D> {
     }
 
     /// Takes all waiting slots at the end of the term. Slots of commands that may be applied get the outcome
-    /// `maybe_applied`, all others `not_applied`.
-    fn drain(
-        &mut self,
-        not_applied: impl Fn() -> Outcome<D>,
-        maybe_applied: impl Fn() -> Outcome<D>,
-    ) -> SlotOutcomes<D> {
+    /// `Unknown`, all others `not_applied`.
+    fn drain(&mut self, not_applied: impl Fn() -> Outcome<D>) -> SlotOutcomes<D> {
         let (unapplied, uncertain) = self.proposals.drain();
         let barriers = self.barriers.current.drain(..).chain(self.barriers.waiting.drain(..));
-        let mut outcomes: SlotOutcomes<D> = uncertain.into_iter().map(|slot| (slot, maybe_applied())).collect();
+        let mut outcomes: SlotOutcomes<D> = uncertain.into_iter().map(|slot| (slot, Outcome::Unknown)).collect();
         outcomes.extend(unapplied.into_iter().chain(barriers).map(|slot| (slot, not_applied())));
         outcomes
     }
@@ -178,11 +167,8 @@ impl<D: ReplicaLogic> Replica<D> {
             self.wake.arm();
         }
 
-        let still_leads =
-            leader.as_deref().is_some_and(|leader| self.status.leading && self.status.term == leader.term);
-        if output.transition == Transition::Stay
-            && (still_leads != leader.is_some() || (leader.is_none() && self.status.leading))
-        {
+        let leading_term = self.status.leading.then_some(self.status.term);
+        if output.transition == Transition::Stay && leading_term != leader.as_deref().map(|leader| leader.term) {
             output.transition = Transition::HandOver;
         }
 
@@ -197,7 +183,7 @@ impl<D: ReplicaLogic> Replica<D> {
             let is_stopping = matches!(output.transition, Transition::Close | Transition::Failed(_));
             let not_applied = || if is_stopping { Outcome::Stopped } else { Outcome::NotLeader };
             leader.enqueue(std::mem::take(&mut output.outbox));
-            output.outcomes.extend(leader.drain(not_applied, || Outcome::Unknown));
+            output.outcomes.extend(leader.drain(not_applied));
         }
 
         self.logic.publish(&self.machine, &self.status);
@@ -320,22 +306,10 @@ impl<D: ReplicaLogic> Replica<D> {
 
     fn apply(&mut self, entry: &Committed, leader: Option<&mut LeaderState<D>>, output: &mut TurnOutput<D>) -> Stamp {
         let offset = D::next_offset(&self.machine);
-        let (result, annotation) = self.apply_entry(entry, output);
+        let annotation = self.apply_entry(entry, leader.filter(|leader| leader.term == entry.term), output);
         let offset_end = D::next_offset(&self.machine);
         observe::applied(&self.identity, entry);
         assert!(offset <= offset_end, "the next offset went back from {offset} to {offset_end}");
-
-        let leader = leader.filter(|leader| leader.term == entry.term);
-        match (result, leader) {
-            (ApplyResult::Accepted { at, n, replies }, Some(leader)) => {
-                let slots = leader.proposals.take_accepted(n);
-                output
-                    .outcomes
-                    .extend(slots.into_iter().zip(replies).map(|(slot, reply)| (slot, Outcome::Applied(at, reply))));
-            }
-            (ApplyResult::Skipped { term, n }, Some(leader)) if term == leader.term => leader.proposals.mark_skipped(n),
-            (ApplyResult::Blank | ApplyResult::Skipped { .. } | ApplyResult::Accepted { .. }, _) => {}
-        }
 
         Stamp {
             index: entry.index,
@@ -346,20 +320,28 @@ impl<D: ReplicaLogic> Replica<D> {
         }
     }
 
-    fn apply_entry(&mut self, entry: &Committed, output: &mut TurnOutput<D>) -> (ApplyResult<D>, EntryAnnotation) {
+    fn apply_entry(
+        &mut self,
+        entry: &Committed,
+        leader: Option<&mut LeaderState<D>>,
+        output: &mut TurnOutput<D>,
+    ) -> EntryAnnotation {
         if entry.payload.is_empty() {
-            return (ApplyResult::Blank, EntryAnnotation::default());
+            return EntryAnnotation::default();
         }
         let (header, commands) = match machine::decode(&entry.payload) {
             Ok(decoded) => decoded,
             Err(damaged) => {
                 tracing::error!(index = entry.index, error = %damaged, "skipping log entry that cannot be decoded");
-                return (ApplyResult::Blank, EntryAnnotation::default());
+                return EntryAnnotation::default();
             }
         };
 
         if !self.sequence.admit(entry.term, &header) {
-            return (ApplyResult::Skipped { term: header.term, n: header.n }, EntryAnnotation::default());
+            if let Some(leader) = leader.filter(|leader| leader.term == header.term) {
+                leader.proposals.mark_skipped(header.n);
+            }
+            return EntryAnnotation::default();
         }
 
         let at = EntryContext { index: entry.index, term: entry.term, stamp_ms: self.sequence.stamp_ms };
@@ -384,7 +366,11 @@ impl<D: ReplicaLogic> Replica<D> {
                 replies: &replies,
             },
         );
-        (ApplyResult::Accepted { at, n: header.n, replies }, annotation)
+        if let Some(leader) = leader {
+            let outcomes = replies.into_iter().map(|reply| Outcome::Applied(at, reply));
+            output.outcomes.extend(leader.proposals.take_accepted(header.n).into_iter().zip(outcomes));
+        }
+        annotation
     }
 
     fn checkpoint(&self) -> MachineState {
@@ -416,10 +402,11 @@ impl<D: ReplicaLogic> Replica<D> {
     fn propose(&mut self, leader: &mut LeaderState<D>) {
         let Some(consensus) = self.consensus.get() else { return };
         let proposal = self.next_proposal_id;
-        if let Some(entry) = leader.proposals.next_proposal(proposal, self.sequence.last_accepted_in(leader.term)) {
+        let last_accepted = self.sequence.last_accepted_in(leader.term);
+        if let Some((n, commands)) = leader.proposals.next_proposal(proposal, last_accepted) {
             self.next_proposal_id += 1;
             let stamp_ms = self.env.now_ms().max(self.sequence.stamp_ms);
-            consensus.propose(proposal, leader.term, machine::encode(leader.term, entry.n, stamp_ms, &entry.commands));
+            consensus.propose(proposal, leader.term, machine::encode(leader.term, n, stamp_ms, commands));
         }
     }
 

@@ -91,10 +91,7 @@ use highwater_protocol::{
     api::{self, Code, Done, Message, Refused},
     types::{NodeId, TopicPartition, security::Operation},
 };
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, AtomicU64},
-};
+use std::sync::{Arc, atomic::AtomicU64};
 
 pub use crate::controller::COMMAND_TIMEOUT;
 
@@ -125,8 +122,8 @@ pub struct Broker {
     /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of
     /// waiting fetches.
     pub(crate) id_counter: Arc<AtomicU64>,
-    /// Number of clients that are long-polling for a metadata change.
-    pub(crate) metadata_waiters: Arc<AtomicU32>,
+    /// Counts the clients that are long-polling for a metadata change: each holds a receiver.
+    pub(crate) metadata_waiters: tokio::sync::watch::Sender<()>,
     /// The node's connected clients, and their quotas.
     clients: ClientRegistry,
     /// The usage of this handle's connection.
@@ -176,7 +173,7 @@ impl Broker {
             response_pool,
             filter_scan_slots: Arc::new(tokio::sync::Semaphore::new(highwater_protocol::limits::FILTER_SCANS_MAX)),
             id_counter: Arc::default(),
-            metadata_waiters: Arc::default(),
+            metadata_waiters: tokio::sync::watch::Sender::new(()),
             replies: replies::Registry::new(&config.pools),
             claims: claims::Claims::default(),
             gateway_handler: Default::default(),

@@ -94,11 +94,7 @@ impl Broker {
         log_append_time: Option<i64>,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let stats = ProduceStats::new(&batches);
-        let produced = match self
-            .check_may_produce(produce.topic)
-            .and_then(|()| set_log_append_time(&mut batches, log_append_time))
-            .and_then(|()| self.validate_batches(produce, &batches))
-        {
+        let produced = match self.prepare_batches(produce, &mut batches, log_append_time) {
             Ok(()) => self.submit_to_partition(produce, batches, permit),
             Err(error) => std::future::ready(Err(error)).boxed(),
         };
@@ -127,10 +123,7 @@ impl Broker {
         log_append_time: Option<i64>,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let mut stamped = [batch.clone()];
-        let validated = self
-            .check_may_produce(produce.topic)
-            .and_then(|()| set_log_append_time(&mut stamped, log_append_time))
-            .and_then(|()| self.validate_batches(produce, &stamped));
+        let validated = self.prepare_batches(produce, &mut stamped, log_append_time);
         let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
         if let Ok(handle) = validated.and_then(|()| self.find_partition_for_write(partition)) {
             handle.propose(machine::produce_allowing_unknown_producer(stamped[0].bytes().clone()));
@@ -138,6 +131,13 @@ impl Broker {
 
         // The ordinary produce that follows is a duplicate, so it returns the batch's offset, or else the error.
         self.produce_with_append_time(produce, vec![batch], permit, log_append_time)
+    }
+
+    /// Authorizes a write, stamps its batches with the log append time, if any, and validates them.
+    fn prepare_batches(&self, produce: &api::Produce, batches: &mut [Batch], time: Option<i64>) -> Result<(), Refused> {
+        self.check_may_produce(produce.topic)?;
+        set_log_append_time(batches, time)?;
+        self.validate_batches(produce, batches)
     }
 
     /// Whether this node leads the partition but can never commit, because most replicas are damaged. A newly elected
@@ -159,14 +159,19 @@ impl Broker {
 
     /// Adds the bytes that were sent to a consumer to the fetch metrics.
     pub(crate) fn record_fetched_bytes<'a>(&self, partitions: impl IntoIterator<Item = &'a api::FetchedPartition>) {
-        for fetched in partitions.into_iter().filter(|fetched| fetched.bytes > 0) {
-            self.meter.record_fetched(fetched.bytes.into());
-            self.metrics.fetch_bytes.inc_by(fetched.bytes.into());
-            self.metrics.activity.record_fetch(fetched.topic, fetched.bytes.into());
-            if let Some(name) = self.controller.metadata().name_of(fetched.topic) {
-                let labels = self.metrics.topic_label(name.as_str());
-                self.metrics.topic_fetch_bytes.get_or_create(&labels).inc_by(fetched.bytes.into());
-            }
+        partitions.into_iter().for_each(|fetched| self.record_topic_fetch(fetched.topic, fetched.bytes.into()));
+    }
+
+    pub(super) fn record_topic_fetch(&self, topic: TopicId, bytes: u64) {
+        if bytes == 0 {
+            return;
+        }
+        self.meter.record_fetched(bytes);
+        self.metrics.fetch_bytes.inc_by(bytes);
+        self.metrics.activity.record_fetch(topic, bytes);
+        if let Some(name) = self.controller.metadata().name_of(topic) {
+            let labels = self.metrics.topic_label(name.as_str());
+            self.metrics.topic_fetch_bytes.get_or_create(&labels).inc_by(bytes);
         }
     }
 

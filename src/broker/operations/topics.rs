@@ -26,14 +26,7 @@ use highwater_protocol::{
     },
 };
 use highwater_raft::GroupId;
-use std::{
-    collections::BTreeSet,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 /// Longest time that a metadata request waits for a change.
 const LONG_POLL_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -73,10 +66,10 @@ impl Broker {
         };
 
         let max_wait = Duration::from_millis(request.wait_ms.into()).min(LONG_POLL_WAIT_MAX);
-        let waiter = WaiterGuard::new(&self.metadata_waiters);
+        let _waiter = self.metadata_waiters.subscribe();
         if tokio::time::timeout(max_wait, changed).await.is_ok() {
             // Changes come in bursts: a new term is followed by its leader, and a node's leaderships move together.
-            let other_waiters = waiter.0.load(Ordering::Relaxed).saturating_sub(1);
+            let other_waiters = u32::try_from(self.metadata_waiters.receiver_count() - 1).unwrap_or(u32::MAX);
             let delay = (COALESCE_DELAY + COALESCE_DELAY_PER_WAITER * other_waiters).min(COALESCE_DELAY_MAX);
             let delay = Leaders::coalescing_delay_for(self.count_partitions(request.topics.as_deref()), delay);
             tokio::time::sleep(delay).await;
@@ -351,22 +344,6 @@ impl Broker {
             tracing::warn!(topic = %name, "partitions added, but some have no leader yet");
         }
         Ok(Done {})
-    }
-}
-
-/// Guard that counts a client as waiting for a metadata change, until the guard is dropped.
-struct WaiterGuard(Arc<AtomicU32>);
-
-impl WaiterGuard {
-    fn new(waiters: &Arc<AtomicU32>) -> Self {
-        waiters.fetch_add(1, Ordering::Relaxed);
-        Self(waiters.clone())
-    }
-}
-
-impl Drop for WaiterGuard {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

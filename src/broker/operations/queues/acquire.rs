@@ -342,16 +342,7 @@ impl Acquisition {
         self.records_left -= records.leased.iter().map(|lease| lease.end - lease.first).sum::<u64>();
         self.bytes_left = self.bytes_left.saturating_sub(records.bytes);
 
-        let fetched = api::FetchedPartition {
-            topic,
-            partition,
-            error: None,
-            log_start: 0,
-            high_watermark: 0,
-            bytes,
-            next_offset: None,
-        };
-        self.broker.record_fetched_bytes([&fetched]);
+        self.broker.record_topic_fetch(topic, bytes.into());
 
         self.response.body.extend(records.body);
         self.response.header.partitions.push(AcquiredPartition {

@@ -6,7 +6,7 @@
 use super::{
     CommittedOffset,
     actor::{CoordinatorLogic, Request},
-    classic, kafka,
+    classic, convert, kafka,
     lag::ConsumerLagTracker,
     machine,
     progress::TopicProgress,
@@ -107,10 +107,7 @@ pub(super) struct CoordinatorResponse<T>(Result<T, Refused>);
 
 impl<T> LostResponse for CoordinatorResponse<T> {
     fn lost() -> Self {
-        Self(Err(Refused::new(
-            Code::NotCoordinator,
-            "the consumer group coordinator has moved; look up the coordinator again",
-        )))
+        Self(Err(convert::not_coordinator_error()))
     }
 }
 

@@ -11,7 +11,7 @@ use highwater_protocol::{
     types::NodeId,
 };
 use highwater_raft::GroupId;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -90,60 +90,56 @@ struct NodeReports {
 }
 
 impl ReplicaHealth {
-    fn lock(&self) -> MutexGuard<'_, NodeReports> {
-        self.0.lock()
-    }
-
     /// Records a node's report on all of its replicas. Returns whether the report differs from the node's previous one.
     pub fn set_problems(&self, node: NodeId, problems: BTreeMap<GroupId, ReplicaProblem>) -> bool {
-        let all = &mut self.lock().problems;
+        let all = &mut self.0.lock().problems;
         let before = if problems.is_empty() { all.remove(&node) } else { all.insert(node, problems.clone()) };
         before.unwrap_or_default() != problems
     }
 
     /// Returns the replica faults that a node reported.
     pub fn problems_of(&self, node: NodeId) -> BTreeMap<GroupId, ReplicaProblem> {
-        self.lock().problems.get(&node).cloned().unwrap_or_default()
+        self.0.lock().problems.get(&node).cloned().unwrap_or_default()
     }
 
     /// Returns the fault that a node reported of one replica.
     pub fn problem_of(&self, node: NodeId, group: GroupId) -> Option<ReplicaProblem> {
-        self.lock().problems.get(&node)?.get(&group).copied()
+        self.0.lock().problems.get(&node)?.get(&group).copied()
     }
 
     /// Returns the reported replica faults of all nodes.
     pub fn all_problems(&self) -> BTreeMap<NodeId, BTreeMap<GroupId, ReplicaProblem>> {
-        self.lock().problems.clone()
+        self.0.lock().problems.clone()
     }
 
     /// Records how many replicas a node has memory for; 0 means unknown.
     pub fn set_replica_capacity(&self, node: NodeId, replicas: u32) {
-        self.lock().replica_capacities.insert(node, replicas);
+        self.0.lock().replica_capacities.insert(node, replicas);
     }
 
     /// How many replicas a node has memory for, where that is known.
     pub fn replica_capacity_of(&self, node: NodeId) -> Option<u32> {
-        self.lock().replica_capacities.get(&node).copied().filter(|capacity| *capacity > 0)
+        self.0.lock().replica_capacities.get(&node).copied().filter(|capacity| *capacity > 0)
     }
 
     /// Records a node's [`FEATURE_LEVEL`](highwater_protocol::limits::FEATURE_LEVEL).
     pub fn set_feature_level(&self, node: NodeId, level: u32) {
-        self.lock().feature_levels.insert(node, level);
+        self.0.lock().feature_levels.insert(node, level);
     }
 
     /// Returns a node's feature level, once it has reported one.
     pub fn feature_level_of(&self, node: NodeId) -> Option<u32> {
-        self.lock().feature_levels.get(&node).copied()
+        self.0.lock().feature_levels.get(&node).copied()
     }
 
     /// Records the version of another node's release. Releases before 0.1.3 report none.
     pub fn set_version(&self, node: NodeId, version: Option<String>) {
-        self.lock().versions.insert(node, version);
+        self.0.lock().versions.insert(node, version);
     }
 
     /// Returns the version of each other node that has reported.
     pub fn versions(&self) -> BTreeMap<NodeId, Option<String>> {
-        self.lock().versions.clone()
+        self.0.lock().versions.clone()
     }
 
     /// Whether each of `nodes` other than `this_node` has reported.
@@ -153,27 +149,27 @@ impl ReplicaHealth {
 
     /// Records a node's addresses for Kafka clients: one per listener, in the order of its config.
     pub fn set_kafka_addresses(&self, node: NodeId, addresses: Vec<String>) {
-        self.lock().kafka_addresses.insert(node, addresses);
+        self.0.lock().kafka_addresses.insert(node, addresses);
     }
 
     /// Returns a node's addresses for Kafka clients.
     pub fn kafka_addresses_of(&self, node: NodeId) -> Vec<String> {
-        self.lock().kafka_addresses.get(&node).cloned().unwrap_or_default()
+        self.0.lock().kafka_addresses.get(&node).cloned().unwrap_or_default()
     }
 
     /// Records the names of a node's Kafka listeners, in the order of their addresses. Older releases report none.
     pub fn set_kafka_listener_names(&self, node: NodeId, names: Vec<String>) {
-        self.lock().kafka_listener_names.insert(node, names);
+        self.0.lock().kafka_listener_names.insert(node, names);
     }
 
     /// Returns the names of a node's Kafka listeners.
     pub fn kafka_listener_names_of(&self, node: NodeId) -> Vec<String> {
-        self.lock().kafka_listener_names.get(&node).cloned().unwrap_or_default()
+        self.0.lock().kafka_listener_names.get(&node).cloned().unwrap_or_default()
     }
 
     /// Records a node's Kafka listeners as a third node knows them, unless they are known already.
     pub fn add_relayed_kafka_listeners(&self, node: NodeId, addresses: Vec<String>, names: Vec<String>) {
-        let reports = &mut *self.lock();
+        let reports = &mut *self.0.lock();
         if let Entry::Vacant(entry) = reports.kafka_addresses.entry(node) {
             entry.insert(addresses);
             reports.kafka_listener_names.insert(node, names);
@@ -183,7 +179,7 @@ impl ReplicaHealth {
     /// Returns the address of `node` for the clients of the Kafka listener at `index` of `entry_node`: that of its
     /// listener with the same name, or at the same index if either node reports no names.
     pub fn kafka_address_for(&self, node: NodeId, entry_node: NodeId, index: usize) -> Option<String> {
-        let reports = self.lock();
+        let reports = self.0.lock();
         let names_of = |node| reports.kafka_listener_names.get(&node).filter(|names| !names.is_empty());
         let index = match (names_of(entry_node).and_then(|names| names.get(index)), names_of(node)) {
             (Some(wanted), Some(names)) => names.iter().position(|name| name == wanted)?,
@@ -194,18 +190,18 @@ impl ReplicaHealth {
 
     /// Records a node's listeners, in the order of its config.
     pub fn set_listeners(&self, node: NodeId, listeners: Vec<ListenerAddress>) {
-        self.lock().listeners.insert(node, listeners);
+        self.0.lock().listeners.insert(node, listeners);
     }
 
     /// Returns a node's listeners.
     pub fn listeners_of(&self, node: NodeId) -> Vec<ListenerAddress> {
-        self.lock().listeners.get(&node).cloned().unwrap_or_default()
+        self.0.lock().listeners.get(&node).cloned().unwrap_or_default()
     }
 
     /// Returns the address of `node` for the clients of `entry_node`'s listener number `index` of this protocol: that of
     /// its listener with the same protocol and name.
     pub fn address_for(&self, node: NodeId, entry_node: NodeId, protocol: Protocol, index: usize) -> Option<String> {
-        let reports = self.lock();
+        let reports = self.0.lock();
         let of = |node| reports.listeners.get(&node).into_iter().flatten().filter(|it| it.kind == protocol.kind_name());
         let entry = of(entry_node).nth(index)?;
         of(node).find(|listener| listener.name == entry.name).map(|listener| listener.address.clone())
@@ -213,7 +209,7 @@ impl ReplicaHealth {
 
     /// Records that a node is isolated or has a stalled disk, or neither. Returns the previous fault.
     pub fn set_fault(&self, node: NodeId, fault: Option<NodeState>) -> Option<NodeState> {
-        let faults = &mut self.lock().faults;
+        let faults = &mut self.0.lock().faults;
         match fault {
             Some(fault) => faults.insert(node, fault),
             None => faults.remove(&node),
@@ -222,43 +218,43 @@ impl ReplicaHealth {
 
     /// Returns the fault that keeps a running node from serving.
     pub fn fault_of(&self, node: NodeId) -> Option<NodeState> {
-        self.lock().faults.get(&node).copied()
+        self.0.lock().faults.get(&node).copied()
     }
 
     /// Records the peers that have been unreachable for longer than a Kafka broker session.
     pub fn set_expired_sessions(&self, peers: BTreeSet<NodeId>) {
-        self.lock().expired_sessions = peers;
+        self.0.lock().expired_sessions = peers;
     }
 
     /// Whether a node has been unreachable for longer than a Kafka broker session.
     pub fn has_session_expired(&self, node: NodeId) -> bool {
-        self.lock().expired_sessions.contains(&node)
+        self.0.lock().expired_sessions.contains(&node)
     }
 
     /// Records whether a node's process has joined the cluster and opened its replicas.
     pub fn set_started(&self, node: NodeId, started: bool) {
-        let all = &mut self.lock().started;
+        let all = &mut self.0.lock().started;
         let _ = if started { all.insert(node) } else { all.remove(&node) };
     }
 
     /// Whether a node has reported that its process has joined the cluster and opened its replicas.
     pub fn has_started(&self, node: NodeId) -> bool {
-        self.lock().started.contains(&node)
+        self.0.lock().started.contains(&node)
     }
 
     /// Records how many replicas this node still has to catch up on after its start.
     pub fn set_awaited_replicas(&self, count: usize) {
-        self.lock().awaited_replicas = Some(count);
+        self.0.lock().awaited_replicas = Some(count);
     }
 
     /// Returns how many replicas this node still has to catch up on after its start, once that is known.
     pub fn awaited_replicas(&self) -> Option<usize> {
-        self.lock().awaited_replicas
+        self.0.lock().awaited_replicas
     }
 
     /// Records a node's report on its storage. Releases before 0.1.3 send none.
     pub fn set_storage(&self, node: NodeId, report: Option<StorageReport>) {
-        let all = &mut self.lock().storage;
+        let all = &mut self.0.lock().storage;
         let _ = match report {
             Some(report) => all.insert(node, construct!(StorageReport { node, ..report })),
             None => all.remove(&node),
@@ -267,49 +263,49 @@ impl ReplicaHealth {
 
     /// Changes this node's report on its storage. `edit` runs under a lock, and must not use these reports.
     pub fn edit_storage<T>(&self, node: NodeId, edit: impl FnOnce(&mut StorageReport) -> T) -> T {
-        edit(self.lock().storage.entry(node).or_insert_with(|| construct!(StorageReport { node })))
+        edit(self.0.lock().storage.entry(node).or_insert_with(|| construct!(StorageReport { node })))
     }
 
     /// Returns a node's report on its storage.
     pub fn storage_of(&self, node: NodeId) -> Option<StorageReport> {
-        self.lock().storage.get(&node).cloned()
+        self.0.lock().storage.get(&node).cloned()
     }
 
     /// Records the damaged ranges that a node names. Returns whether they differ from the previous ones.
     pub fn set_damage(&self, node: NodeId, mut damage: Vec<DamagedRange>) -> bool {
         damage.truncate(highwater_protocol::limits::REPORTED_DAMAGE_MAX);
         damage.iter_mut().for_each(|range| range.node = node);
-        self.lock().damage.insert(node, damage.clone()).unwrap_or_default() != damage
+        self.0.lock().damage.insert(node, damage.clone()).unwrap_or_default() != damage
     }
 
     /// Returns the damaged ranges that a node names, without their topics.
     pub fn damage_of(&self, node: NodeId) -> Vec<DamagedRange> {
-        self.lock().damage.get(&node).cloned().unwrap_or_default()
+        self.0.lock().damage.get(&node).cloned().unwrap_or_default()
     }
 
     /// Records a node's problems with its links, disk and background work. Returns whether they have changed.
     pub fn set_node_problems(&self, node: NodeId, problems: Vec<Problem>) -> bool {
-        self.lock().node_problems.insert(node, problems.clone()) != Some(problems)
+        self.0.lock().node_problems.insert(node, problems.clone()) != Some(problems)
     }
 
     /// Returns a node's problems with its links, disk and background work; `None` if it has not reported any such list.
     pub fn node_problems_of(&self, node: NodeId) -> Option<Vec<Problem>> {
-        self.lock().node_problems.get(&node).cloned()
+        self.0.lock().node_problems.get(&node).cloned()
     }
 
     /// Whether a node reports a problem of this kind.
     pub fn has_node_problem(&self, node: NodeId, cause: ProblemCause) -> bool {
-        self.lock().node_problems.get(&node).into_iter().flatten().any(|problem| problem.cause == cause)
+        self.0.lock().node_problems.get(&node).into_iter().flatten().any(|problem| problem.cause == cause)
     }
 
     /// Forgets the problems of a node that can no longer report them.
     pub fn forget_node_problems(&self, node: NodeId) {
-        self.lock().node_problems.remove(&node);
+        self.0.lock().node_problems.remove(&node);
     }
 
     /// Whether either node reports its link to the other as broken.
     pub fn is_link_broken(&self, a: NodeId, b: NodeId) -> bool {
-        let all = &self.lock().node_problems;
+        let all = &self.0.lock().node_problems;
         let reports = |node, peer| {
             all.get(&node)
                 .into_iter()
@@ -321,50 +317,50 @@ impl ReplicaHealth {
 
     /// Records the nodes whose disks are much slower than the others.
     pub fn set_slow_disks(&self, nodes: BTreeSet<NodeId>) {
-        self.lock().slow_disks = nodes;
+        self.0.lock().slow_disks = nodes;
     }
 
     /// Whether a node's disk is much slower than the others.
     pub fn has_slow_disk(&self, node: NodeId) -> bool {
-        self.lock().slow_disks.contains(&node)
+        self.0.lock().slow_disks.contains(&node)
     }
 
     /// Records the nodes whose links were recently too slow for their load.
     pub fn set_slow_links(&self, nodes: BTreeSet<NodeId>) {
-        self.lock().slow_links = nodes;
+        self.0.lock().slow_links = nodes;
     }
 
     /// Whether a node's links were recently too slow for its load.
     pub fn had_slow_links(&self, node: NodeId) -> bool {
-        self.lock().slow_links.contains(&node)
+        self.0.lock().slow_links.contains(&node)
     }
 
     /// Records the first problems of mirrors that a node reports. Returns whether they differ from the previous ones.
     pub fn set_mirror_problems(&self, node: NodeId, mut problems: Vec<String>) -> bool {
         const PROBLEMS_MAX: usize = 10;
         problems.truncate(PROBLEMS_MAX);
-        self.lock().mirror_problems.insert(node, problems.clone()).unwrap_or_default() != problems
+        self.0.lock().mirror_problems.insert(node, problems.clone()).unwrap_or_default() != problems
     }
 
     /// Returns the problems of mirrors that a node reports.
     pub fn mirror_problems_of(&self, node: NodeId) -> Vec<String> {
-        self.lock().mirror_problems.get(&node).cloned().unwrap_or_default()
+        self.0.lock().mirror_problems.get(&node).cloned().unwrap_or_default()
     }
 
     /// Records whether a node's config lists no other seed than the node itself.
     pub fn set_sole_seed(&self, node: NodeId, is_sole_seed: bool) {
-        let all = &mut self.lock().sole_seeds;
+        let all = &mut self.0.lock().sole_seeds;
         let _ = if is_sole_seed { all.insert(node) } else { all.remove(&node) };
     }
 
     /// Whether a node's config lists no other seed than the node itself.
     pub fn is_sole_seed(&self, node: NodeId) -> bool {
-        self.lock().sole_seeds.contains(&node)
+        self.0.lock().sole_seeds.contains(&node)
     }
 
     /// Records a leader's verdict on its followers. Returns whether it names other nodes than the previous one.
     pub fn set_lagging_followers(&self, group: GroupId, followers: Vec<OutOfSyncReplica>) -> bool {
-        let all = &mut self.lock().lagging;
+        let all = &mut self.0.lock().lagging;
         let before = all.remove(&group).unwrap_or_default();
         let changed = !before.iter().map(|it| it.node).eq(followers.iter().map(|it| it.node));
         if !followers.is_empty() {
@@ -375,53 +371,53 @@ impl ReplicaHealth {
 
     /// Returns the followers of a Raft group that its leader reported as out of sync.
     pub fn lagging_followers(&self, group: GroupId) -> Vec<OutOfSyncReplica> {
-        self.lock().lagging.get(&group).cloned().unwrap_or_default()
+        self.0.lock().lagging.get(&group).cloned().unwrap_or_default()
     }
 
     /// Forgets the verdicts on Raft groups that no longer exist.
     pub fn retain_lagging_followers(&self, exists: impl Fn(GroupId) -> bool) {
-        self.lock().lagging.retain(|group, _| exists(*group));
+        self.0.lock().lagging.retain(|group, _| exists(*group));
     }
 
     /// Records the rack that a node's config names.
     pub fn set_rack(&self, node: NodeId, rack: Option<String>) {
-        self.lock().racks.insert(node, rack);
+        self.0.lock().racks.insert(node, rack);
     }
 
     /// Rack of a node, if it has one.
     pub fn rack_of(&self, node: NodeId) -> Option<String> {
-        self.lock().racks.get(&node).cloned().flatten()
+        self.0.lock().racks.get(&node).cloned().flatten()
     }
 
     /// Records whether a node is shutting down.
     pub fn set_shutting_down(&self, node: NodeId, shutting_down: bool) {
-        let all = &mut self.lock().shutting_down;
+        let all = &mut self.0.lock().shutting_down;
         let _ = if shutting_down { all.insert(node) } else { all.remove(&node) };
     }
 
     /// Whether a node is shutting down.
     pub fn is_shutting_down(&self, node: NodeId) -> bool {
-        self.lock().shutting_down.contains(&node)
+        self.0.lock().shutting_down.contains(&node)
     }
 
     /// Records whether a node rejects records for lack of free space.
     pub fn set_disk_full(&self, node: NodeId, full: bool) {
-        let all = &mut self.lock().disk_full;
+        let all = &mut self.0.lock().disk_full;
         let _ = if full { all.insert(node) } else { all.remove(&node) };
     }
 
     /// Records how many more bytes a node can store before it counts as full. Older releases report none.
     pub fn set_free_bytes(&self, node: NodeId, bytes: Option<u64>) {
-        self.lock().free_bytes.insert(node, bytes);
+        self.0.lock().free_bytes.insert(node, bytes);
     }
 
     /// Returns how many more bytes a node can store, if it has reported that.
     pub fn free_bytes_of(&self, node: NodeId) -> Option<u64> {
-        self.lock().free_bytes.get(&node).copied().flatten()
+        self.0.lock().free_bytes.get(&node).copied().flatten()
     }
 
     /// Whether a node has too little free space to accept records.
     pub fn is_disk_full(&self, node: NodeId) -> bool {
-        self.lock().disk_full.contains(&node)
+        self.0.lock().disk_full.contains(&node)
     }
 }

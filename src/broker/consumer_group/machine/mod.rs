@@ -50,6 +50,7 @@ pub use transactions::{StageOffsets, TRANSACTION, TransactionCommand};
 use bytes::Bytes;
 use highwater_protocol::types::{Generation, GroupName, TopicId, TopicName};
 use highwater_raft::machine::{Command as Raw, Damaged, EntryContext, Machine};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// Returns the index, 0 to `coordinators` − 1, of a group's coordinator. This mapping must never change, or groups
@@ -63,29 +64,46 @@ pub fn coordinator_index_of_key(key: &str, coordinators: u64) -> u64 {
     u64::from(crc32c::crc32c(key.as_bytes())) % coordinators.max(1)
 }
 
-/// The replicated state machine of one coordinator.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// The replicated state machine of one coordinator. Its encoding is the body of a checkpoint; decode it with
+/// [`Machine::restore`], which validates it and rebuilds the derived fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(expecting = "struct Checkpoint")]
 pub struct CoordinatorMachine {
+    #[serde(rename = "g", default)]
     groups: BTreeMap<GroupName, Group>,
+    #[serde(rename = "t", default)]
     topics: BTreeMap<TopicId, TopicInfo>,
     /// Topic ids by name; derived from `topics`.
+    #[serde(skip)]
     topic_ids: BTreeMap<TopicName, TopicId>,
     /// The deleted topics that can be undeleted, with their numbers of partitions.
+    #[serde(rename = "d", default, skip_serializing_if = "BTreeMap::is_empty")]
     retained_topics: BTreeMap<TopicId, u32>,
+    #[serde(rename = "v", default)]
     topics_version: u64,
+    #[serde(rename = "a", default)]
     last_group_id: u64,
+    #[serde(rename = "b", default)]
     last_member_id: u64,
     /// The last number that was given to a session or to a grant of locks.
+    #[serde(rename = "c", default)]
     last_session_id: u64,
     /// The highest generation of any deleted group. New groups start at this generation, so that a group recreated
     /// under the same name accepts no request meant for the old one.
+    #[serde(rename = "f", default)]
     generation_floor: Generation,
     /// Total bytes of the client metadata stored with committed offsets; derived from `groups`.
+    #[serde(skip)]
     metadata_bytes: u64,
+    /// The last stable generation of each group of Kafka's classic protocol. Omitted when empty, so that old and new
+    /// releases write the same bytes during an upgrade.
+    #[serde(rename = "r", default, skip_serializing_if = "BTreeMap::is_empty")]
     rosters: BTreeMap<GroupName, Roster>,
     /// Total bytes of the rosters (the stored generations of groups of Kafka's classic protocol); derived from
     /// `rosters`.
+    #[serde(skip)]
     roster_bytes: usize,
+    #[serde(rename = "x", default, skip_serializing_if = "transactions::Transactions::is_empty")]
     transactions: transactions::Transactions,
 }
 

@@ -15,7 +15,7 @@ use highwater_protocol::{
     },
 };
 use highwater_raft::machine::{Command as Raw, EntryContext};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
@@ -102,8 +102,8 @@ pub(super) struct Transactions {
 }
 
 /// [`Transactions`] in a checkpoint.
-#[derive(Default, Serialize, Deserialize)]
-pub(super) struct StoredTransactions<'a> {
+#[derive(Serialize, Deserialize)]
+struct StoredTransactions<'a> {
     #[serde(rename = "c", default)]
     records: Cow<'a, BTreeMap<TransactionalId, ProducerRecord>>,
     #[serde(rename = "p", default)]
@@ -112,30 +112,33 @@ pub(super) struct StoredTransactions<'a> {
     staged: Vec<(GroupName, StagedOffset)>,
 }
 
-impl StoredTransactions<'_> {
-    pub(super) fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.participant.is_unused() && self.staged.is_empty()
-    }
-}
-
-impl Transactions {
-    pub(super) fn to_stored(&self) -> StoredTransactions<'_> {
+impl Serialize for Transactions {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut staged = Vec::new();
         for ((group, _), offsets) in &self.staged {
             staged.extend(offsets.iter().map(|offset| (group.clone(), offset.clone())));
         }
         let records = Cow::Borrowed(self.coordinator.records());
-        StoredTransactions { records, participant: Cow::Borrowed(&self.participant), staged }
+        StoredTransactions { records, participant: Cow::Borrowed(&self.participant), staged }.serialize(serializer)
     }
+}
 
-    pub(super) fn from_stored(stored: StoredTransactions<'_>) -> Self {
+impl<'de> Deserialize<'de> for Transactions {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let stored = StoredTransactions::deserialize(deserializer)?;
         let mut transactions = Self {
             coordinator: Coordinator::from_records(stored.records.into_owned()),
             participant: stored.participant.into_owned(),
             ..Self::default()
         };
         stored.staged.into_iter().for_each(|(group, offset)| transactions.stage(group, offset));
-        transactions
+        Ok(transactions)
+    }
+}
+
+impl Transactions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.coordinator.records().is_empty() && self.participant.is_unused() && self.staged.is_empty()
     }
 
     fn stage(&mut self, group: GroupName, offset: StagedOffset) {

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     POLL_INTERVAL,
     error::{Error, Result},
-    source::{FetchPartition, Fetched, FetchedPartition},
+    source::{Fetch, FetchPartition, Fetched, FetchedPartition},
     tasks::run_during,
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -16,7 +16,7 @@ use std::{rc::Rc, time::Duration};
 use tokio::{sync::OwnedSemaphorePermit, time::Instant};
 
 /// Longest time that the source holds a fetch for which it has no records.
-const LONG_POLL: Duration = Duration::from_millis(500);
+const LONG_POLL_MS: u32 = 500;
 /// Shortest time between the starts of small fetches. It lets records gather, which saves requests and syncs.
 const LINGER: Duration = Duration::from_millis(25);
 /// Longest time that the other partitions wait for one that is slow to append.
@@ -51,7 +51,9 @@ pub(super) async fn run(link: &Link<'_>, leader: u32) {
             continue;
         }
 
-        let response = run_during(&mut appends, link.fetch(leader, &followers, &wanted, bytes_max), drop).await;
+        let wait_ms = if followers.iter().all(|follower| follower.progress().has_started) { LONG_POLL_MS } else { 0 };
+        let request = Fetch { leader, wanted: &wanted, bytes_max, wait_ms };
+        let response = run_during(&mut appends, link.fetch(&followers, request), drop).await;
         link_bytes_max = response
             .as_ref()
             .map_or(FETCH_BYTES_FIRST, |response| fit_to_link(link_bytes_max, response.bytes, started.elapsed()));
@@ -135,25 +137,18 @@ impl Link<'_> {
     fn due_partitions(&self, leader: u32, bytes_max: u32, now: Instant) -> (Vec<Rc<Follower>>, Vec<FetchPartition>) {
         let routes = self.routes.borrow();
         let mut routed: Vec<_> = routes.get(&leader).into_iter().flatten().collect();
-        routed.sort_by_key(|(follower, _)| follower.served_at());
+        routed.sort_by_key(|(follower, _)| follower.fetches.borrow().served_at);
         let due = routed
             .into_iter()
             .filter_map(|(follower, leader)| Some((follower.clone(), follower.request(*leader, bytes_max, now)?)));
         due.take(limits::PARTITIONS_PER_SESSION_MAX as usize).unzip()
     }
 
-    async fn fetch(
-        &self,
-        leader: u32,
-        followers: &[Rc<Follower>],
-        wanted: &[FetchPartition],
-        bytes_max: u32,
-    ) -> Result<Response> {
-        let wait = if followers.iter().all(|follower| follower.has_started()) { LONG_POLL } else { Duration::ZERO };
-        let Fetched { partitions, permit } = self.source.fetch(leader, wanted, bytes_max, wait).await?;
+    async fn fetch(&self, followers: &[Rc<Follower>], request: Fetch<'_>) -> Result<Response> {
+        let Fetched { partitions, permit } = self.source.fetch(request).await?;
         let bytes = partitions.iter().flatten().map(|fetched| fetched.records.len()).sum();
 
-        let inputs = partitions.into_iter().zip(followers).zip(wanted).map(|((fetched, follower), wanted)| {
+        let inputs = partitions.into_iter().zip(followers).zip(request.wanted).map(|((fetched, follower), wanted)| {
             fetched.map(|fetched| (follower.compaction(self.node, &self.source, &fetched), fetched, wanted.position))
         });
         let inputs: Vec<_> = inputs.collect();
@@ -193,6 +188,6 @@ mod tests {
     fn fetch_size_follows_the_rate_of_the_link_but_not_an_idle_source() {
         assert_eq!(fit_to_link(8 << 20, 3_200_000, Duration::from_secs(100)), 160_000);
         assert_eq!(fit_to_link(160_000, 160_000, Duration::from_millis(10)), 80_000_000);
-        assert_eq!(fit_to_link(8 << 20, 0, LONG_POLL), 8 << 20);
+        assert_eq!(fit_to_link(8 << 20, 0, Duration::from_millis(LONG_POLL_MS.into())), 8 << 20);
     }
 }

@@ -67,7 +67,7 @@ pub(super) struct Fetches {
     /// The earliest time of the next fetch.
     due_at: Option<Instant>,
     /// When the source last sent records.
-    served_at: Option<Instant>,
+    pub(super) served_at: Option<Instant>,
     compared_at: Option<Instant>,
     /// The start of the last successful fetch.
     pub(super) succeeded_at: Option<Instant>,
@@ -135,14 +135,6 @@ impl Follower {
             MirrorState::Promoted => progress.role == MirrorRole::Primary && progress.has_started,
             _ => false,
         }
-    }
-
-    pub(super) fn has_started(&self) -> bool {
-        self.progress().has_started
-    }
-
-    pub(super) fn served_at(&self) -> Option<Instant> {
-        self.fetches.borrow().served_at
     }
 
     /// Records why a fetch or an append has failed, and delays the next one.
@@ -292,7 +284,7 @@ impl Follower {
 
     /// Returns the step that has to come before any record, with the end of the log after it.
     fn first_step(&self, end: u64, fetched: &FetchedPartition) -> Result<Option<(MirrorStep, u64)>> {
-        let has_started = self.has_started();
+        let has_started = self.progress().has_started;
         let mut divergence = fetched.divergence;
         if !has_started && end > 0 {
             // A former primary shares the records below the offset at which its mirror was promoted.

@@ -1,7 +1,7 @@
 //! A Highwater cluster as a source, through the native protocol.
 
 use super::{
-    FetchPartition, Fetched, FetchedPartition, Group, GroupOffset, Groups, Leader, REQUEST_TIMEOUT, Security,
+    Fetch, FetchPartition, Fetched, FetchedPartition, Group, GroupOffset, Groups, Leader, REQUEST_TIMEOUT, Security,
     Selection, Topic, Url,
 };
 use crate::{
@@ -122,13 +122,7 @@ impl Highwater {
         Ok(state.defaults)
     }
 
-    pub(super) async fn fetch(
-        &self,
-        leader: u32,
-        wanted: &[FetchPartition],
-        bytes_max: u32,
-        wait_ms: u32,
-    ) -> Result<Fetched> {
+    pub(super) async fn fetch(&self, Fetch { leader, wanted, bytes_max, wait_ms }: Fetch<'_>) -> Result<Fetched> {
         let to_request = |it: &FetchPartition| api::FetchPartition {
             topic: it.partition.topic,
             partition: it.partition.partition,

@@ -64,6 +64,15 @@ pub(crate) struct Position {
     pub(crate) epoch: Option<u64>,
 }
 
+/// A fetch from one node of the source.
+#[derive(Clone, Copy)]
+pub(crate) struct Fetch<'a> {
+    pub(crate) leader: u32,
+    pub(crate) wanted: &'a [FetchPartition],
+    pub(crate) bytes_max: u32,
+    pub(crate) wait_ms: u32,
+}
+
 /// A partition to fetch.
 #[derive(Clone, Debug)]
 pub(crate) struct FetchPartition {
@@ -188,17 +197,10 @@ impl Source {
     }
 
     /// Fetches partitions from their leader, including the records of open and aborted transactions.
-    pub(crate) async fn fetch(
-        &self,
-        leader: u32,
-        partitions: &[FetchPartition],
-        bytes_max: u32,
-        wait: Duration,
-    ) -> Result<Fetched> {
-        let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(0);
+    pub(crate) async fn fetch(&self, request: Fetch<'_>) -> Result<Fetched> {
         match self {
-            Self::Kafka(source) => source.fetch(leader, partitions, bytes_max, wait_ms).await,
-            Self::Highwater(source) => source.fetch(leader, partitions, bytes_max, wait_ms).await,
+            Self::Kafka(source) => source.fetch(request).await,
+            Self::Highwater(source) => source.fetch(request).await,
         }
     }
 

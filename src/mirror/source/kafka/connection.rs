@@ -1,6 +1,6 @@
 //! One connection to a Kafka broker: TLS, SASL, and one request at a time.
 
-use super::{FETCH_VERSION, check};
+use super::{FETCH_VERSION, Kafka, check};
 use crate::{
     Network,
     error::{Error, Result, printable},
@@ -54,15 +54,11 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) async fn open(
-        address: &str,
-        url: &Url,
-        network: Option<&dyn Network>,
-        pool: Arc<Semaphore>,
-    ) -> Result<Self> {
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect(address, url, network)).await;
+    pub(super) async fn open(address: &str, Kafka { url, network, pool, .. }: &Kafka) -> Result<Self> {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect(address, url, network.as_deref())).await;
         let stream = connected.map_err(|_| unreachable(address, "timed out"))??;
-        let mut connection = Self { stream, address: address.into(), pool, correlation_id: 0, expires_at: None };
+        let mut connection =
+            Self { stream, address: address.into(), pool: pool.clone(), correlation_id: 0, expires_at: None };
         let checked = tokio::time::timeout(CONNECT_TIMEOUT, connection.check_version()).await;
         checked.map_err(|_| unreachable(address, "timed out"))??;
 

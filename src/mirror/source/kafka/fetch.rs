@@ -3,7 +3,7 @@
 use super::{FETCH_VERSION, Kafka, check};
 use crate::{
     error::{Error, Result},
-    source::{FetchPartition, Fetched, FetchedPartition},
+    source::{Fetch, FetchPartition, Fetched, FetchedPartition},
 };
 use highwater_protocol::{
     api::Divergence,
@@ -24,13 +24,8 @@ const EARLIEST: i64 = -2;
 const LATEST: i64 = -1;
 
 impl Kafka {
-    pub(in crate::source) async fn fetch(
-        &self,
-        leader: u32,
-        wanted: &[FetchPartition],
-        bytes_max: u32,
-        wait_ms: u32,
-    ) -> Result<Fetched> {
+    pub(in crate::source) async fn fetch(&self, fetch: Fetch<'_>) -> Result<Fetched> {
+        let Fetch { leader, wanted, bytes_max, wait_ms } = fetch;
         // The broker fills its response in the order of the request.
         let topics = wanted.chunk_by(|a, b| a.partition.topic == b.partition.topic).map(|partitions| {
             let topic_id = Uuid::from_bytes(partitions[0].partition.topic.0);

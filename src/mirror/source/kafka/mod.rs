@@ -66,7 +66,7 @@ impl Kafka {
         let idle = self.idle.borrow_mut().get_mut(address).and_then(Vec::pop);
         let mut connection = match idle.filter(|connection| !connection.has_expired()) {
             Some(connection) => connection,
-            None => Connection::open(address, &self.url, self.network.as_deref(), self.pool.clone()).await?,
+            None => Connection::open(address, self).await?,
         };
 
         let response = connection.call(version, request).await;

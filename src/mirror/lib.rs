@@ -36,10 +36,9 @@ use highwater_broker::{
         machine::{Command, EditMirror, MirrorEdit},
     },
     partition::{Handle, Partitions, Role},
-    runtime::{Background, Env, PeerClient},
+    runtime::{Env, PeerClient},
 };
 use highwater_client::{Client, Dialer};
-use highwater_protocol::types::TopicPartition;
 use std::{cell::LazyCell, io, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{io::DuplexStream, sync::Semaphore};
 
@@ -116,21 +115,13 @@ impl Node {
         self.service.controller.metadata()
     }
 
-    fn background(&self) -> &Background {
-        self.service.controller.background()
-    }
-
     /// Returns the partitions that this node is the ready leader of.
-    fn led_partitions(&self) -> Vec<(TopicPartition, Handle)> {
-        let is_led = |handle: &Handle| {
+    fn led_partitions(&self) -> Vec<Handle> {
+        let is_led = |handle: &&Handle| {
             let watermarks = handle.watermarks();
             watermarks.role == Role::Leader && watermarks.ready
         };
-        let all = self.service.partitions.all();
-        all.iter()
-            .filter(|(_, handle)| is_led(handle))
-            .map(|(partition, handle)| (*partition, handle.clone()))
-            .collect()
+        self.service.partitions.all().values().filter(is_led).cloned().collect()
     }
 
     /// Changes a mirror. This node's metadata has the change afterwards.

@@ -14,34 +14,30 @@ use highwater_broker::{
 };
 use highwater_protocol::types::TopicPartition;
 use highwater_util::{Backoff, MirrorBug};
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 /// Interval of the checks once all mirrors are deleted. A partition that had no leader then may still have its old role.
 const IDLE_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(crate) async fn run(node: &Node) {
-    let mut steps = Tasks::new();
-    let mut running = BTreeSet::new();
+    let mut steps = Tasks::<TopicPartition>::new();
     let mut version = node.service.controller.watch_metadata_version();
     loop {
         let metadata = node.metadata();
-        let led = node.led_partitions().into_iter();
-        let is_wanted = |(partition, handle): &(TopicPartition, Handle)| {
-            running.contains(partition) || next_role(&metadata, handle).is_some()
-        };
-        let wanted = led.filter(is_wanted).map(|(partition, _)| partition).collect();
+        let is_wanted =
+            |handle: &&Handle| steps.is_running(&handle.partition()) || next_role(&metadata, handle).is_some();
+        let wanted = node.led_partitions().iter().filter(is_wanted).map(|handle| handle.partition()).collect();
         steps.set(wanted, |partition| async move {
             let attempt = || async {
                 let Some(handle) = node.service.partitions.find(partition) else { return Ok(()) };
                 change_role(node, &handle).await.map_err(|error| format!("{}: {error}", handle.name()))
             };
-            let work = node.background().work("change the role of mirrored partitions");
+            let work = node.service.controller.background().work("change the role of mirrored partitions");
             let _ = work.retry(Backoff::constant(POLL_INTERVAL), |_| true, attempt).await;
         });
 
         let interval = if metadata.mirrors.links.is_empty() { IDLE_INTERVAL } else { POLL_INTERVAL };
         let _ = steps.run_during(tokio::time::timeout(interval, version.changed())).await;
-        running = steps.keys();
     }
 }
 

@@ -33,9 +33,9 @@ impl<'a, K: Clone + Ord + 'a> Tasks<'a, K> {
         }
     }
 
-    /// Returns the keys whose futures are running.
-    pub(crate) fn keys(&self) -> BTreeSet<K> {
-        self.handles.keys().cloned().collect()
+    /// Whether the future of this key is running.
+    pub(crate) fn is_running(&self, key: &K) -> bool {
+        self.handles.contains_key(key)
     }
 
     /// Runs the futures until `other` is complete.

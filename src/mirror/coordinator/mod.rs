@@ -109,6 +109,6 @@ impl Mirror<'_> {
             pause.set(interval.max((elapsed.min(previous) * PAUSE_FACTOR).min(PAUSE_MAX)));
             previous = elapsed;
         };
-        self.node.background().periodic_from_now(job, || pause.get(), timed_round).await;
+        self.node.service.controller.background().periodic_from_now(job, || pause.get(), timed_round).await;
     }
 }

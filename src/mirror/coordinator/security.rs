@@ -165,9 +165,8 @@ async fn apply_in_stages(mirror: &Mirror<'_>, mut steps: Vec<Step>) -> Result<()
     steps.sort_by_key(Step::stage);
     let (restrictions, grants) = steps.split_at(steps.partition_point(|step| step.stage() <= Stage::DenyAcls));
     for steps in [restrictions, grants] {
-        let stages = Vec::from_iter(steps.chunk_by(|step, next| step.stage() == next.stage()));
         let mut result = Ok(());
-        for stage in stages {
+        for stage in steps.chunk_by(|step, next| step.stage() == next.stage()) {
             result = result.and(apply_all(mirror, stage).await);
         }
         result?;

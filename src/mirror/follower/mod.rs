@@ -68,7 +68,8 @@ impl Followers {
         if metadata.mirrors.topics.is_empty() {
             return;
         }
-        let followers = node.led_partitions().into_iter().filter_map(|(partition, handle)| {
+        let followers = node.led_partitions().into_iter().filter_map(|handle| {
+            let partition = handle.partition();
             let (linked, _) = metadata.mirrors.find(partition.topic)?;
             let state = metadata.mirrors.state_of(partition.topic)?;
             let is_current = |follower: &Rc<Follower>| follower.is_current(&handle, linked, state);

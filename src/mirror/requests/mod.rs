@@ -123,12 +123,10 @@ async fn resync(node: &Node, name: &str, topics: &[TopicName]) -> Result<MirrorP
     let mut plan = MirrorPlan::default();
     plan.topics = promotion::select(status::gather(node, name).await?, topics)?;
     for topic in &plan.topics {
-        match (topic.state.is_mirror() && topic.is_complete(), topic.problems().is_empty()) {
-            (false, _) => plan.blockers.push(format!("{}: it is promoted, or a partition has no leader", topic.name)),
-            (true, true) => {
-                plan.blockers.push(format!("{}: it equals its source; to copy it again, delete it", topic.name))
-            }
-            (true, false) => {}
+        if !topic.state.is_mirror() || !topic.is_complete() {
+            plan.blockers.push(format!("{}: it is promoted, or a partition has no leader", topic.name));
+        } else if topic.problems().is_empty() {
+            plan.blockers.push(format!("{}: it equals its source; to copy it again, delete it", topic.name));
         }
     }
     if topics.is_empty() {

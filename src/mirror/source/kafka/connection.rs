@@ -113,15 +113,12 @@ impl Connection {
             stream.read_u32().await
         };
         let length = within(&self.address, read_length).await?;
-        match length.to_be_bytes() {
-            // The header of a TLS alert.
-            [0x15, 0x03, ..] => {
-                return Err(Error::Invalid(format!("{} expects TLS; add ca=FILE to the URL", self.address)));
-            }
-            _ if length > bytes_max => {
-                return Err(self.malformed(format!("it has {length} bytes, and the limit is {bytes_max}")));
-            }
-            _ => {}
+        // The header of a TLS alert.
+        if let [0x15, 0x03, ..] = length.to_be_bytes() {
+            return Err(Error::Invalid(format!("{} expects TLS; add ca=FILE to the URL", self.address)));
+        }
+        if length > bytes_max {
+            return Err(self.malformed(format!("it has {length} bytes, and the limit is {bytes_max}")));
         }
 
         let permit = tokio::time::timeout(POOL_TIMEOUT, self.pool.clone().acquire_many_owned(length)).await;

@@ -84,15 +84,10 @@ fn add_group(groups: &mut Groups, listed: &[ListedGroup], group: OffsetFetchResp
     let mut offsets = Vec::new();
     for topic in &group.topics {
         for partition in topic.partitions.iter().filter(|it| it.error_code == 0 || check(it.error_code)) {
-            let committed =
-                u32::try_from(partition.partition_index).ok().zip(u64::try_from(partition.committed_offset).ok());
+            let Ok(index) = u32::try_from(partition.partition_index) else { continue };
+            let Ok(offset) = u64::try_from(partition.committed_offset) else { continue };
             let metadata = partition.metadata.as_deref().unwrap_or_default().to_owned();
-            offsets.extend(committed.map(|(partition, offset)| GroupOffset {
-                topic: printable(&topic.name),
-                partition,
-                offset,
-                metadata,
-            }));
+            offsets.push(GroupOffset { topic: printable(&topic.name), partition: index, offset, metadata });
         }
     }
 

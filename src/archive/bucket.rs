@@ -314,9 +314,9 @@ impl Bucket {
         registered.wait_for(Option::is_some).await.ok().and_then(|cluster| *cluster).unwrap_or_default()
     }
 
-    /// Returns the id of this process, and the number of its next round of manifests.
-    pub(crate) fn next_round(&self) -> (u64, u64) {
-        (self.0.writer, self.0.rounds.fetch_add(1, Relaxed) + 1)
+    /// Returns the number of this process's next round of manifests.
+    pub(crate) fn next_round(&self) -> u64 {
+        self.0.rounds.fetch_add(1, Relaxed) + 1
     }
 
     pub(crate) fn uploads_in_flight(&self) -> BTreeSet<ObjectId> {

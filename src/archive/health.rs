@@ -146,11 +146,9 @@ impl Findings {
     ) -> bool {
         let damaged = &mut self.0.lock().damaged;
         if !error.is_transient() && damaged.len() < DAMAGED_MAX {
-            let has_searched_packs = damaged.get(&(partition, object.id)).is_some_and(|known| known.has_searched_packs);
-            damaged.insert(
-                (partition, object.id),
-                Damage { partition, object, block, error: error.clone(), has_searched_packs },
-            );
+            let key = (partition, object.id);
+            let has_searched_packs = damaged.get(&key).is_some_and(|known| known.has_searched_packs);
+            damaged.insert(key, Damage { partition, object, block, error: error.clone(), has_searched_packs });
         }
         damaged.len() < DAMAGED_MAX
     }

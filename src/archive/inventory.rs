@@ -22,11 +22,8 @@ pub(crate) fn parse(listed: &Listed) -> Option<(TopicPartition, Object)> {
 
 /// Returns the clusters below whose ids these objects and their members are.
 pub(crate) fn clusters_of(objects: &[Object]) -> BTreeSet<u64> {
-    objects
-        .iter()
-        .flat_map(|object| [Some(object.id.cluster), object.list.map(|list| list.cluster)])
-        .flatten()
-        .collect()
+    let of_members = objects.iter().filter_map(|object| Some(object.list?.cluster));
+    objects.iter().map(|object| object.id.cluster).chain(of_members).collect()
 }
 
 /// Objects of a partition in a listing, ordered by their ids.

@@ -5,6 +5,7 @@
 
 use crate::{
     BucketError, POLL_INTERVAL, Service,
+    bucket::if_readable,
     format::names::{self, Folder},
     health::Reporter,
     lineage::{Ancestry, Descent, taken_over},
@@ -169,10 +170,8 @@ async fn read_markers(service: &Service, cluster: u64, registered: &mut BTreeSet
     for marker in service.bucket().list(&Folder::Nodes.of(cluster)).await? {
         let node = names::parse_numbers(&marker.name).and_then(|[node]| u32::try_from(node).ok()).map(NodeId);
         let Some(node) = node.filter(|node| !registered.contains(node)) else { continue };
-        match service.bucket().get_value::<String>(&marker).await {
-            Ok(_) => drop(registered.insert(node)),
-            Err(error @ BucketError::Unavailable(_)) => return Err(error),
-            Err(_) => {}
+        if if_readable(service.bucket().get_value::<String>(&marker).await)?.is_some() {
+            registered.insert(node);
         }
     }
     Ok(())

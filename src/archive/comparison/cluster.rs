@@ -4,7 +4,7 @@ use super::{fork, is_superseded};
 use crate::{COMMAND_TIMEOUT, PartitionError, Service, format::manifest::Key, recovery::Catalog};
 use highwater_broker::controller::{CONTROLLER_GROUP, machine::Metadata};
 use highwater_protocol::{
-    api::{ClusterState, TopicState},
+    api::TopicState,
     copy::Copier,
     types::{TopicId, encode},
 };
@@ -95,6 +95,5 @@ fn lost_topic(metadata: &Metadata, catalog: &Catalog, seen: &SeenTopics) -> Resu
         Some(topic) => topic.partitions.len() < saved.partitions as usize,
         None => would_know && !is_kept(metadata, saved.id) && !seen.was_deleted(metadata, saved.id),
     };
-    let saved = catalog.get::<ClusterState>(Key::Cluster)?.unwrap_or_default();
-    Ok(saved.topics.into_iter().filter(|topic| topic.is_tiered).find(is_lost))
+    Ok(catalog.topics()?.into_iter().filter(|topic| topic.is_tiered).find(is_lost))
 }

@@ -92,8 +92,7 @@ fn nonce(position: u64) -> Nonce {
 pub(crate) struct Writer {
     name: String,
     salt: Salt,
-    pub(super) key_id: u64,
-    seal: Seal,
+    pub(super) seal: Seal,
     parts: Vec<Bytes>,
     len: u64,
 }
@@ -110,7 +109,7 @@ impl Writer {
     pub(crate) fn new(name: String, keys: &Keys, salt: Salt) -> Self {
         let key_id = keys.ids().next().unwrap_or(0);
         let seal = Seal::new(&name, &salt, key_id, keys).expect("the current key is among the keys");
-        Self { name, salt, key_id, seal, parts: Vec::new(), len: 0 }
+        Self { name, salt, seal, parts: Vec::new(), len: 0 }
     }
 
     /// Appends a block, and returns the position after it.
@@ -126,7 +125,7 @@ impl Writer {
         let footer_end = self.push(footer);
 
         let mut trailer = self.salt.to_vec();
-        trailer.put_u64(self.key_id);
+        trailer.put_u64(self.seal.key_id());
         trailer.put_u32(u32::try_from(footer_end - footer_start).expect("a footer is far below 4 GB"));
         trailer.put_u8(VERSION);
         trailer.put_slice(MAGIC);

@@ -28,22 +28,13 @@ const BATCH_OVERHEAD_BYTES: usize = 16;
 /// The producer, the first offset and the marker's offset of an aborted transaction.
 type StoredAbort = (ProducerId, u64, u64);
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Footer {
     /// The end offset, the end position, the highest timestamp and the last append time of each block.
     #[serde(rename = "b")]
     blocks: Vec<(u64, u64, i64, u64)>,
     #[serde(rename = "a", default)]
     aborted: Vec<StoredAbort>,
-}
-
-fn store_aborts(aborted: &[AbortedTransaction]) -> Vec<StoredAbort> {
-    aborted.iter().map(|row| (row.producer, row.first_offset, row.marker_offset)).collect()
-}
-
-fn load_aborts(stored: Vec<StoredAbort>) -> Vec<AbortedTransaction> {
-    let load = |(producer, first_offset, marker_offset)| AbortedTransaction { producer, first_offset, marker_offset };
-    stored.into_iter().map(load).collect()
 }
 
 /// Returns the size that a batch takes in a block.
@@ -53,7 +44,8 @@ pub(crate) fn stored_bytes(timed: &TimedBatch) -> usize {
 
 /// Returns the object with these contents, and what the partition's machine lists of it. `contents` must have batches.
 pub(crate) fn encode_object(mut writer: Writer, id: ObjectId, contents: ObjectContents) -> (Written, Object) {
-    let mut footer = Footer { aborted: store_aborts(&contents.aborted), ..Footer::default() };
+    let aborted = contents.aborted.iter().map(|row| (row.producer, row.first_offset, row.marker_offset)).collect();
+    let mut footer = Footer { blocks: Vec::new(), aborted };
     let oldest_ms = contents.batches.iter().map(|timed| timed.appended_ms).min().unwrap_or(0);
 
     // Batches are dropped as they are copied, so that the records are in memory only once.
@@ -82,7 +74,7 @@ pub(crate) fn encode_object(mut writer: Writer, id: ObjectId, contents: ObjectCo
         ));
     }
 
-    let key_id = writer.key_id;
+    let key_id = writer.seal.key_id();
     let written = writer.finish(encode(&footer).into());
     let object = Object {
         id,
@@ -111,7 +103,8 @@ pub(crate) fn decode_index(id: ObjectId, size: u64, footer: &[u8]) -> Result<Obj
     if !ascends || blocks.last().is_none_or(|last| last.offsets.end != id.end || last.position.end > size) {
         return Err(FormatError::Malformed("its index does not match its name".into()));
     }
-    Ok(ObjectIndex { blocks, aborted: load_aborts(footer.aborted) })
+    let load = |(producer, first_offset, marker_offset)| AbortedTransaction { producer, first_offset, marker_offset };
+    Ok(ObjectIndex { blocks, aborted: footer.aborted.into_iter().map(load).collect() })
 }
 
 pub(crate) fn decode_block(block: &Block, bytes: Bytes) -> Result<Vec<TimedBatch>, FormatError> {

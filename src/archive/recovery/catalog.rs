@@ -11,7 +11,7 @@ use crate::{
 };
 use futures_util::{StreamExt as _, stream};
 use highwater_protocol::{
-    api::ClusterState,
+    api::{ClusterState, TopicState},
     clock,
     types::{TopicPartition, decode},
 };
@@ -56,8 +56,7 @@ impl Catalog {
         let mut catalog = Self::load(bucket, cluster).await?;
         let ancestry = Ancestry::load(bucket, cluster).await?;
         // A cluster saves no topics during a restore, so with topics it has given that up.
-        if ancestry.is_incomplete && catalog.get::<ClusterState>(Key::Cluster)?.is_none_or(|own| own.topics.is_empty())
-        {
+        if ancestry.is_incomplete && catalog.topics()?.is_empty() {
             catalog.newest.clear();
         }
         for ancestor in ancestry.ancestors {
@@ -86,6 +85,10 @@ impl Catalog {
             .flat_map(|topic| (0..topic.partitions).map(|partition| TopicPartition { topic: topic.id, partition }));
         Ok(partitions.all(|partition| self.newest.contains_key(&Key::Objects(partition)))
             && self.newest.keys().any(|key| matches!(key, Key::Offsets(_))))
+    }
+
+    pub(crate) fn topics(&self) -> Result<Vec<TopicState>, BucketError> {
+        Ok(self.get::<ClusterState>(Key::Cluster)?.unwrap_or_default().topics)
     }
 
     /// Reads the manifests that are new.

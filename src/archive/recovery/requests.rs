@@ -53,7 +53,16 @@ pub(crate) async fn serve(service: &Service) {
 
         let mut restore = |request: (u64, Scope)| {
             job.take_if(|job| job.is_reported.get() || (job.request != request && job.outcome.borrow().is_some()));
-            let job = job.get_or_insert_with(|| start(service, cluster, request.clone(), &mut running));
+            let job = job.get_or_insert_with(|| {
+                let job = Rc::new(Job {
+                    request: request.clone(),
+                    report: RefCell::default(),
+                    outcome: watch::Sender::new(None),
+                    is_reported: Cell::new(false),
+                });
+                running.push(run(service, cluster, job.clone()).boxed_local());
+                job
+            });
             progress(job.clone(), request).boxed_local()
         };
         let work = match request.step {
@@ -70,32 +79,17 @@ pub(crate) async fn serve(service: &Service) {
     }
 }
 
-fn start<'a>(
-    service: &'a Service,
-    cluster: u64,
-    request: (u64, Scope),
-    running: &mut FuturesUnordered<LocalBoxFuture<'a, ()>>,
-) -> Rc<Job> {
-    let job = Rc::new(Job {
-        request,
-        report: RefCell::default(),
-        outcome: watch::Sender::new(None),
-        is_reported: Cell::new(false),
-    });
-    let own = job.clone();
-    running.push(Box::pin(async move {
-        let (source, scope) = &own.request;
-        let result = match scope {
-            Scope::Cluster(descent) => restore::cluster(service, cluster, *source, *descent, &own.report).await,
-            Scope::Topic(topic, name) => restore::topic(service, *source, topic, name, &own.report).await,
-        };
-        match &result {
-            Ok(()) => tracing::info!(source = format_args!("{source:016x}"), ?scope, "restored from the bucket"),
-            Err(error) => tracing::warn!(error = error.message, "the restore from the bucket has failed"),
-        }
-        own.outcome.send_replace(Some(result));
-    }));
-    job
+async fn run(service: &Service, cluster: u64, job: Rc<Job>) {
+    let (source, scope) = &job.request;
+    let result = match scope {
+        Scope::Cluster(descent) => restore::cluster(service, cluster, *source, *descent, &job.report).await,
+        Scope::Topic(topic, name) => restore::topic(service, *source, topic, name, &job.report).await,
+    };
+    match &result {
+        Ok(()) => tracing::info!(source = format_args!("{source:016x}"), ?scope, "restored from the bucket"),
+        Err(error) => tracing::warn!(error = error.message, "the restore from the bucket has failed"),
+    }
+    job.outcome.send_replace(Some(result));
 }
 
 async fn progress(job: Rc<Job>, request: (u64, Scope)) -> Result<ClusterRestore, Refused> {

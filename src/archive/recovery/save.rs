@@ -118,10 +118,10 @@ pub(crate) async fn save_periodically(service: &Service, cluster: u64, revisions
                 saved = Saved::default();
                 bucket.check_mounted().await?;
             }
-            let (writer, number) = bucket.next_round();
+            let number = bucket.next_round();
             let next = Saved { manifests: saved.manifests.clone(), packs: saved.packs.clone(), ..Saved::default() };
             let (entries, pack) = Default::default();
-            let round = Round { service, cluster, writer, number, started, earlier: &saved, next, entries, pack };
+            let round = Round { service, cluster, number, started, earlier: &saved, next, entries, pack };
             // The packs of a longer round could be taken for those of a failed one.
             let timed_out = || BucketError::Unavailable("it takes longer than archive.delete_delay_ms".into());
             tokio::time::timeout(delete_delay, round.run(seen)).await.unwrap_or_else(|_| Err(timed_out()))
@@ -166,7 +166,6 @@ struct Pack {
 struct Round<'a> {
     service: &'a Service,
     cluster: u64,
-    writer: u64,
     number: u64,
     started: Instant,
     earlier: &'a Saved,
@@ -198,7 +197,7 @@ impl Round<'_> {
         }
 
         // Even an empty manifest shows that the cluster is running.
-        let name = Folder::Manifests.name(self.cluster, &[started_ms, self.writer, self.number]);
+        let name = Folder::Manifests.name(self.cluster, &[started_ms, bucket.writer_id(), self.number]);
         let bytes = bucket.put_value(name.clone(), &Manifest { entries: self.entries }).await?;
         self.next.manifests.push((self.number, Listed { name, bytes }));
         bucket.metrics().archive.manifest_timestamp_seconds.set((started_ms / 1_000).cast_signed());
@@ -378,7 +377,7 @@ impl Round<'_> {
             return Ok(());
         }
         let bucket = self.service.bucket();
-        let writer = bucket.writer(Folder::Packs.name(self.cluster, &[self.writer, self.number, number]));
+        let writer = bucket.writer(Folder::Packs.name(self.cluster, &[bucket.writer_id(), self.number, number]));
         let written = bucket.env().compute(move || encode_pack(writer, slices)).await;
         self.next.packs.push((self.number, Listed { name: written.name.clone(), bytes: written.bytes }));
         bucket.put(written).await

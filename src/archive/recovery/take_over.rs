@@ -11,7 +11,7 @@ use crate::{
     lineage::{Ancestry, Descent, owned_by, successor},
 };
 use highwater_protocol::{
-    api::{ClusterRestore, ClusterState, Code, Refused},
+    api::{ClusterRestore, Code, Refused},
     construct,
     types::{TopicPartition, format_duration},
 };
@@ -120,11 +120,11 @@ async fn find_newer(service: &Service, child: u64, source: u64) -> Result<Option
     };
     bucket.for_each(&Folder::Topics.of(source), visit).await?;
 
-    let state: ClusterState = catalog.get(Key::Cluster)?.unwrap_or_default();
+    let topics = catalog.topics()?;
     let deleted = catalog.newest.get(&Key::Cluster).and_then(|found| found.entry.history.as_ref()?.deleted.as_ref());
     Ok(ends.into_iter().find_map(|(partition, end)| {
         let first = Some(restored.get(&partition).copied().unwrap_or(0)).filter(|first| *first < end)?;
-        let name = match state.topics.iter().find(|topic| topic.id == partition.topic) {
+        let name = match topics.iter().find(|topic| topic.id == partition.topic) {
             Some(topic) => topic.name.to_string(),
             None if deleted.is_none_or(|deleted| deleted.contains(&partition.topic)) => return None,
             None => partition.topic.to_string(),

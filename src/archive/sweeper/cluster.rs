@@ -16,7 +16,6 @@ use crate::{
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::partition::machine::archive::Object;
 use highwater_protocol::{
-    api::ClusterState,
     limits::ARCHIVE_REPAIR_SINCE,
     types::{TopicId, TopicPartition},
 };
@@ -26,15 +25,6 @@ use std::collections::BTreeSet;
 const PARTIAL_WRITE_AGE_MS: u64 = 3_600_000;
 /// Size of the objects that a sweep reads completely before it deletes packs. Of the others, it reads the index.
 const VERIFIED_BYTES_MAX: u64 = 256 << 20;
-
-pub(super) fn saved_topics(catalog: &Catalog) -> Result<BTreeSet<TopicId>, BucketError> {
-    Ok(catalog
-        .get::<ClusterState>(Key::Cluster)?
-        .iter()
-        .flat_map(|saved| &saved.topics)
-        .map(|topic| topic.id)
-        .collect())
-}
 
 impl Sweeper<'_> {
     /// Whether a pack may have the last copy of some records. Verifies each object that has replaced packs lately.
@@ -91,7 +81,7 @@ impl Sweeper<'_> {
         if catalog.newest.get(&Key::Cluster).is_none_or(|found| found.writer != bucket.writer_id()) {
             return Ok(None);
         }
-        let saved_topics = saved_topics(catalog)?;
+        let saved_topics: BTreeSet<_> = catalog.topics()?.iter().map(|topic| topic.id).collect();
         let exists = |topic: TopicId| is_kept(&metadata, topic) || saved_topics.contains(&topic);
         let assumes_deletions = self.service.controller.feature_level() < ARCHIVE_REPAIR_SINCE
             && !metadata.recoveries.has_restarted_controller();

@@ -20,6 +20,7 @@ use crate::{
     },
     health::Reporter,
     inventory::{self, clusters_of},
+    leader_term,
     lineage::{continuations, owned_by, taken_over},
     lists,
     recovery::SavedRevisions,
@@ -144,9 +145,13 @@ impl Sweeper<'_> {
                 || is_superseded(service, &catalog, Key::Tail(handle.partition()), *term)
         };
         let mut candidates = Vec::new();
-        let mut inspections = stream::iter(led.iter().filter(differs))
-            .map(|(handle, term)| self.inspect_partition(handle, *term, &owned, &catalog))
-            .buffer_unordered(CONCURRENT_REQUESTS_MAX);
+        // A failure yields no candidates. The bucket and the uploader report those that last.
+        let inspect = async |(handle, term): &(Handle, u64)| {
+            let found = Box::pin(self.find_unused(handle, *term, &owned, &catalog)).await;
+            found.ok().filter(|_| leader_term(handle) == Some(*term)).unwrap_or_default()
+        };
+        let mut inspections =
+            stream::iter(led.iter().filter(differs)).map(inspect).buffer_unordered(CONCURRENT_REQUESTS_MAX);
         while let Some(found) = inspections.next().await {
             candidates.extend(found.into_iter().take(CANDIDATES_MAX - candidates.len()));
         }
@@ -159,7 +164,7 @@ impl Sweeper<'_> {
                 self.inspect_cluster(&owned, &catalog, listing.of_unknown, packs, &mut candidates).await?.or(problem);
         }
         let mut remembered: BTreeSet<_> = listing.digests.keys().map(|partition| partition.topic).collect();
-        remembered.extend(cluster::saved_topics(&catalog)?);
+        remembered.extend(catalog.topics()?.iter().map(|topic| topic.id));
         let metadata = service.metadata();
         self.seen.retain(|topic| remembered.contains(topic) || is_kept(&metadata, *topic));
 

@@ -5,7 +5,7 @@
 use super::{Candidate, Sweeper};
 use crate::{
     PartitionError, commit, comparison::compare_partition, damage::Blocks, deletion::Contents, format::names,
-    inventory::Inventory, leader_term, lists::Expanded, recovery::Catalog,
+    inventory::Inventory, lists::Expanded, recovery::Catalog,
 };
 use highwater_broker::partition::{
     Handle,
@@ -15,19 +15,7 @@ use highwater_util::ArchiveBug;
 use std::{collections::BTreeSet, ops::Range};
 
 impl Sweeper<'_> {
-    /// Returns nothing after a failure. The bucket and the uploader report those that last.
-    pub(super) async fn inspect_partition(
-        &self,
-        handle: &Handle,
-        term: u64,
-        owned: &[u64],
-        catalog: &Catalog,
-    ) -> Vec<Candidate> {
-        let found = Box::pin(self.find_unused(handle, term, owned, catalog)).await;
-        found.ok().filter(|_| leader_term(handle) == Some(term)).unwrap_or_default()
-    }
-
-    async fn find_unused(
+    pub(super) async fn find_unused(
         &self,
         handle: &Handle,
         term: u64,

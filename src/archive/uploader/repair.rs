@@ -4,7 +4,7 @@
 //! before. If a repair makes it the only voter before that, it lacks both. The objects are still in the bucket.
 
 use super::contents::append;
-use crate::{BucketError, PartitionError, Service, commit, inventory::Stored, recovery::SavedLog};
+use crate::{PartitionError, Service, bucket::if_readable, commit, inventory::Stored, recovery::SavedLog};
 use highwater_broker::partition::{Handle, archive::ObjectContents, machine::archive::ArchiveStep};
 use highwater_protocol::clock;
 use std::{cmp::Reverse, ops::Range};
@@ -34,15 +34,11 @@ pub(super) async fn close_gap(service: &Service, handle: &Handle, term: u64) -> 
                 let open = service.cache.download_index(partition, *object).await?;
                 service.cache.download_contents(&open, start..first_stored).await
             };
-            match download.await {
-                // The survivors of compaction cannot stand among records that are not compacted, except in a copy.
-                Ok(found) if !is_copy && found.batches.iter().any(|timed| timed.batch.has_gaps()) => {}
-                Ok(found) => {
-                    append(&mut contents, found);
-                    break;
-                }
-                Err(error @ BucketError::Unavailable(_)) => return Err(error.into()),
-                Err(_) => {}
+            let Some(found) = if_readable(download.await)? else { continue };
+            // The survivors of compaction cannot stand among records that are not compacted, except in a copy.
+            if is_copy || !found.batches.iter().any(|timed| timed.batch.has_gaps()) {
+                append(&mut contents, found);
+                break;
             }
         }
 

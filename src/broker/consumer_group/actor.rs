@@ -137,7 +137,8 @@ pub(super) struct CoordinatorLogic {
 }
 
 impl CoordinatorLogic {
-    pub(super) fn new(view: Arc<dyn ClusterView>, metrics: Metrics) -> Self {
+    /// The `outlet` lets the coordinator's leader send markers and read the wall clock.
+    pub(super) fn new(view: Arc<dyn ClusterView>, metrics: Metrics, outlet: Option<transactions::Outlet>) -> Self {
         let gauges = [&metrics.groups, &metrics.group_members, &metrics.transactions_open, &metrics.transactional_ids];
         Self {
             view,
@@ -146,16 +147,10 @@ impl CoordinatorLogic {
             topics_retry_at: None,
             roster_outcomes: Vec::new(),
             gauges: GaugeShares::new(gauges),
-            transactions: TransactionLeader::default(),
+            transactions: TransactionLeader::new(outlet),
             offsets_log: OffsetsLog::default(),
             last_leader: observe::LastLeader::default(),
         }
-    }
-
-    /// Lets the coordinator's leader send markers and read the wall clock.
-    pub(super) fn with_outlet(mut self, outlet: transactions::Outlet) -> Self {
-        self.transactions = TransactionLeader::new(outlet);
-        self
     }
 }
 
@@ -192,6 +187,7 @@ impl ReplicaLogic for CoordinatorLogic {
             request => (None, request),
         };
 
+        // A leader that is not ready may lack offsets that its predecessor has exported.
         if !status.ready && !matches!(request, Request::TopicsChanged) {
             return convert::reject(
                 request,
@@ -226,8 +222,8 @@ impl ReplicaLogic for CoordinatorLogic {
             }
             Request::Transaction(request) => self.transactions.handle(request, &mut term.classic, machine, outbox),
             Request::TopicsChanged => self.propose_topic_changes(term, machine, outbox),
-            Request::DeleteIdleGroups { now_ms, before_ms, renew_before_ms } => {
-                Self::delete_idle_groups(term, machine, now_ms, before_ms, renew_before_ms, outbox)
+            Request::DeleteIdleGroups { now_ms, retention_ms } => {
+                Self::delete_idle_groups(term, machine, now_ms, retention_ms, outbox)
             }
             Request::ForgetProducers { before_ms } => self.forget_producers(machine, before_ms, outbox),
             Request::Join(join, slot) => {
@@ -261,12 +257,10 @@ impl ReplicaLogic for CoordinatorLogic {
             }
             Request::List(slot) => outbox.barrier(PendingRequest::List(term.classic.overview().collect(), slot)),
             Request::Progress(slot) => slot.respond(Ok(progress::of_all_groups(machine, &term.classic))),
-            // A leader that is not ready may lack offsets that its predecessor has exported.
-            Request::ExportAll(slot) if status.ready => {
+            Request::ExportAll(slot) => {
                 let groups = machine.groups().keys().map(|name| machine.export(name.clone()));
                 slot.respond(Ok((status.term, groups.collect())));
             }
-            Request::ExportAll(_) => {}
             Request::Export(group, slot) => outbox.barrier(PendingRequest::Export(group, slot)),
             Request::SetStartPosition(command, slot) => {
                 outbox.propose(Command::SetStartPosition(command).encode(), PendingRequest::Done(slot));
@@ -328,11 +322,8 @@ impl ReplicaLogic for CoordinatorLogic {
         machine: &CoordinatorMachine,
         _: &RaftStatus,
     ) {
-        if let PendingRequest::TopicUpdate = slot {
-            if !matches!(outcome, Outcome::Applied(..)) {
-                self.topics_retry_at = Some(clock::now() + PROPOSAL_RETRY_DELAY);
-            }
-            return;
+        if matches!(slot, PendingRequest::TopicUpdate) && !matches!(outcome, Outcome::Applied(..)) {
+            self.topics_retry_at = Some(clock::now() + PROPOSAL_RETRY_DELAY);
         }
 
         let reply = match outcome {
@@ -381,7 +372,7 @@ impl ReplicaLogic for CoordinatorLogic {
             }
             PendingRequest::KafkaHeartbeat(heartbeat) => match reply {
                 Ok(reply) => self.confirmed_kafka_heartbeats.push((heartbeat, reply)),
-                Err(error) => heartbeat.fail(error),
+                Err(error) => heartbeat.sender.fail(Err(error)),
             },
             PendingRequest::DescribeKafka(group, slot) => slot.respond(reply.map(|_| kafka::describe(machine, &group))),
             PendingRequest::LeaveClassic(results, slot) => slot.respond(reply.map(|_| results)),

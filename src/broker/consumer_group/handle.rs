@@ -172,12 +172,8 @@ impl Groups {
     /// is the wall-clock time in milliseconds since 1970, and the caller must be sure that it is right.
     pub fn delete_idle_groups(&self, now_ms: u64) {
         if let Some(retention_ms) = self.registry.retention_ms.get().copied().flatten() {
-            let before_ms = now_ms.saturating_sub(retention_ms);
-            let renew_before_ms = now_ms.saturating_sub(retention_ms / 2);
             let coordinators = self.registry.coordinators.load();
-            coordinators
-                .values()
-                .for_each(|address| address.send(Request::DeleteIdleGroups { now_ms, before_ms, renew_before_ms }));
+            coordinators.values().for_each(|address| address.send(Request::DeleteIdleGroups { now_ms, retention_ms }));
         }
     }
 
@@ -197,13 +193,9 @@ impl Groups {
             coordinators
         });
 
-        let replica_handle = replica::start(
-            env,
-            address.clone(),
-            CoordinatorLogic::new(self.registry.view.clone(), self.registry.metrics.clone())
-                .with_outlet(Outlet { env: env.clone(), deliveries: self.registry.delivery_sender.clone() }),
-            identity,
-        );
+        let outlet = Outlet { env: env.clone(), deliveries: self.registry.delivery_sender.clone() };
+        let logic = CoordinatorLogic::new(self.registry.view.clone(), self.registry.metrics.clone(), Some(outlet));
+        let replica_handle = replica::start(env, address.clone(), logic, identity);
 
         let mut changed = self.registry.view.subscribe();
         let registry = Arc::downgrade(&self.registry);
@@ -247,8 +239,9 @@ impl Groups {
         self.registry.view.delays()
     }
 
-    pub(super) fn marker_deliveries(&self) -> &tokio::sync::Mutex<mpsc::UnboundedReceiver<MarkerDelivery>> {
-        &self.registry.deliveries
+    /// Waits until a coordinator on this node has a marker to send. Cancel safe.
+    pub async fn next_marker_delivery(&self) -> Option<MarkerDelivery> {
+        self.registry.deliveries.lock().await.recv().await
     }
 
     /// Sends a request without a response to a coordinator's replica on this node, if there is one.

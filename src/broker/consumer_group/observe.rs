@@ -10,7 +10,6 @@ use highwater_protocol::{
     types::{Generation, GroupName, MemberId, NodeId},
 };
 use highwater_raft::observe::{TARGET, is_on};
-use std::fmt::Write as _;
 
 pub(super) use highwater_raft::observe::reached;
 
@@ -93,11 +92,7 @@ fn trace_command_applied(machine: &CoordinatorMachine, index: u64, command: &Com
 }
 
 fn format_partitions(partitions: impl Iterator<Item = (highwater_protocol::types::TopicId, u32)>) -> String {
-    partitions.fold(String::new(), |mut out, (topic, partition)| {
-        let space = if out.is_empty() { "" } else { " " };
-        let _ = write!(out, "{space}{topic}/{partition}");
-        out
-    })
+    partitions.map(|(topic, partition)| format!("{topic}/{partition}")).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -151,9 +151,8 @@ impl GrantExpiry {
     /// Returns the newest grant that has expired by `now`.
     pub(super) fn expired_grant(&mut self, now: Instant) -> u64 {
         let lock_duration = Duration::from_millis(limits::PARTITION_LOCK_MS);
-        while let Some(&(_, grant)) = self.periods.front().filter(|(end, _)| *end + lock_duration <= now) {
+        while let Some((_, grant)) = self.periods.pop_front_if(|(end, _)| *end + lock_duration <= now) {
             self.expired_grant = grant;
-            self.periods.pop_front();
         }
         self.expired_grant
     }

@@ -35,7 +35,7 @@ pub(super) enum Sender {
 }
 
 impl Sender {
-    fn fail(self, error: Result<GroupError, Refused>) {
+    pub(super) fn fail(self, error: Result<GroupError, Refused>) {
         match self {
             Self::Heartbeat(responder) => responder.respond(error.map(Err)),
             // The group has become a classic one, which takes the member's next join.
@@ -48,10 +48,6 @@ impl Sender {
 }
 
 impl PendingKafkaHeartbeat {
-    pub(super) fn fail(self, error: Refused) {
-        self.sender.fail(Err(error));
-    }
-
     pub(super) fn submit(self: Box<Self>, machine: &CoordinatorMachine, outbox: &mut Outbox<CoordinatorLogic>) {
         if machine.check_heartbeat(&self.heartbeat) == Ok(true) {
             let command = Command::KafkaHeartbeat(Box::new(self.heartbeat.clone())).encode();

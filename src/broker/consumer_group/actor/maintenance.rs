@@ -12,22 +12,22 @@ use highwater_protocol::{
 };
 
 impl CoordinatorLogic {
-    /// Proposes to delete groups unused since `before_ms`. Records a use now for groups that have no recorded use, and
-    /// for groups with Kafka members whose last recorded use is before `renew_before_ms`.
+    /// Proposes to delete groups unused for `retention_ms`. Records a use now for groups that have no recorded use.
+    /// Kafka members may write no entries for long, so their group's use is recorded again after half of that time.
     pub(super) fn delete_idle_groups(
         term: &mut LeaderState,
         machine: &CoordinatorMachine,
         now_ms: u64,
-        before_ms: u64,
-        renew_before_ms: u64,
+        retention_ms: u64,
         outbox: &mut Outbox<Self>,
     ) {
+        let renew_before_ms = now_ms.saturating_sub(retention_ms / 2);
         let recently_updated = std::mem::take(&mut term.recently_updated_groups);
         for (group, state) in machine.groups().iter().filter(|(group, _)| !recently_updated.contains(*group)) {
             // Kafka members may have no stored roster; the next leader then judges the group by its last time of use in
             // the log.
             let has_kafka_members = term.classic.member_count(group) > 0;
-            let before_ms = before_ms.min(now_ms.saturating_sub(state.kafka_options().retention_ms));
+            let before_ms = now_ms.saturating_sub(retention_ms.max(state.kafka_options().retention_ms));
             let command = match state.idle_since_ms() {
                 Some(idle_since_ms) if idle_since_ms == 0 || (has_kafka_members && idle_since_ms < renew_before_ms) => {
                     Command::Reset(machine::Reset { group: group.clone(), offsets: Vec::new() })

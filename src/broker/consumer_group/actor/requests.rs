@@ -43,13 +43,10 @@ pub(in crate::consumer_group) enum Request {
     /// A request of a client that presented a TLS certificate, wrapped with the name in that certificate.
     Authenticated(Arc<str>, Box<Self>),
     TopicsChanged,
-    /// Removes groups that have been unused since `before_ms`, in milliseconds since 1970.
+    /// Removes groups that have been unused for `retention_ms` at `now_ms`, in milliseconds since 1970.
     DeleteIdleGroups {
         now_ms: u64,
-        before_ms: u64,
-        /// The time, in milliseconds since 1970, before which a recorded use needs renewing. Kafka members may write no
-        /// entries for long, so their group gets an entry that records its use if the last such entry is older.
-        renew_before_ms: u64,
+        retention_ms: u64,
     },
     /// Forgets the producers that have been idle since `before_ms`, in milliseconds since 1970.
     ForgetProducers {

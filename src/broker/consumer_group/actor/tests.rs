@@ -71,7 +71,7 @@ struct TestLeader {
 impl TestLeader {
     fn new(view: StaticClusterView) -> Self {
         let view = Arc::new(view);
-        let mut coordinator = CoordinatorLogic::new(view.clone(), Metrics::new(NodeId(1)));
+        let mut coordinator = CoordinatorLogic::new(view.clone(), Metrics::new(NodeId(1)), None);
         let machine = CoordinatorMachine::default();
         let status = RaftStatus { leading: true, ready: true, ..RaftStatus::default() };
         let term = coordinator.start_term(&machine, &status, &mut Outbox::default());
@@ -225,22 +225,15 @@ async fn group_with_kafka_members_or_a_longer_retention_time_is_not_deleted_as_i
     let at = highwater_raft::machine::EntryContext { index: 1, term: 1, stamp_ms: 1_000 };
     leader.machine.apply(at, &Command::Commit(commit).encode(), &mut Vec::new());
 
-    let proposed = |leader: &mut TestLeader, before_ms, renew_before_ms| {
+    let proposed = |leader: &mut TestLeader, retention_ms| {
         let mut outbox = Outbox::default();
-        CoordinatorLogic::delete_idle_groups(
-            &mut leader.term,
-            &leader.machine,
-            10_000,
-            before_ms,
-            renew_before_ms,
-            &mut outbox,
-        );
+        CoordinatorLogic::delete_idle_groups(&mut leader.term, &leader.machine, 10_000, retention_ms, &mut outbox);
         outbox.commands().cloned().collect::<Vec<_>>()
     };
 
     let delete_command = Command::Delete(machine::Delete { group: group.clone() }).encode();
-    assert_eq!(proposed(&mut leader, 900, 1_100), []);
-    assert_eq!(proposed(&mut leader, 1_100, 1_300), std::slice::from_ref(&delete_command));
+    assert_eq!(proposed(&mut leader, 9_100), []);
+    assert_eq!(proposed(&mut leader, 8_900), std::slice::from_ref(&delete_command));
 
     // The group was last used 9 s ago. A retention time that a Kafka client has committed outranks a shorter config.
     for (retention_ms, expected) in [(9_500, Vec::new()), (8_500, vec![delete_command])] {
@@ -248,7 +241,7 @@ async fn group_with_kafka_members_or_a_longer_retention_time_is_not_deleted_as_i
         let command = Command::SetKafkaOptions(machine::SetKafkaOptions { group: group.clone(), options });
         leader.machine.apply(at, &command.encode(), &mut Vec::new());
         leader.machine.restore(&leader.machine.checkpoint()).unwrap();
-        assert_eq!(proposed(&mut leader, 1_100, 1_300), expected);
+        assert_eq!(proposed(&mut leader, 8_900), expected);
     }
 
     let join = classic::JoinRequest {
@@ -269,12 +262,12 @@ async fn group_with_kafka_members_or_a_longer_retention_time_is_not_deleted_as_i
 
     let record_use_command = Command::Reset(machine::Reset { group, offsets: Vec::new() }).encode();
     assert_eq!(
-        proposed(&mut leader, 900, 1_100),
+        proposed(&mut leader, 9_100),
         std::slice::from_ref(&record_use_command),
         "use must be recorded well before the group expires"
     );
-    assert_eq!(proposed(&mut leader, 1_100, 1_300), [record_use_command]);
-    assert_eq!(proposed(&mut leader, 700, 900), []);
+    assert_eq!(proposed(&mut leader, 8_900), [record_use_command]);
+    assert_eq!(proposed(&mut leader, 18_200), []);
 }
 
 #[tokio::test(start_paused = true)]

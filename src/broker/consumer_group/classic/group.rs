@@ -161,14 +161,12 @@ impl ClassicGroup {
                 reject(responder, GroupError::MemberIdRequired(join.new_member_id));
             }
             (true, None) => {
-                let member = join.new_member_id.clone();
-                self.upsert_member(member, join, now, responder);
+                self.upsert_member(join.new_member_id.clone(), join, now, responder);
                 self.prepare_rebalance(now);
             }
             (false, Some(member)) if member != join.member => reject(responder, self.fencing_error(&member)),
             (false, _) if self.pending_members.remove(&join.member).is_some() => {
-                let member = join.member.clone();
-                self.upsert_member(member, join, now, responder);
+                self.upsert_member(join.member.clone(), join, now, responder);
                 self.prepare_rebalance(now);
             }
             (false, _) if self.members.contains_key(&join.member) => self.rejoin(join, now, responder),
@@ -471,13 +469,8 @@ impl ClassicGroup {
         }
     }
 
-    pub(super) fn validate_commit(
-        &mut self,
-        identity: &MemberIdentity,
-        is_non_member: bool,
-        now: Instant,
-    ) -> Result<(), GroupError> {
-        if is_non_member {
+    pub(super) fn validate_commit(&mut self, identity: &MemberIdentity, now: Instant) -> Result<(), GroupError> {
+        if identity.is_non_member() {
             return if self.members.is_empty() { Ok(()) } else { Err(GroupError::UnknownMember) };
         }
         self.validate_member(identity)?.restart_session_timer(now);

@@ -172,6 +172,13 @@ pub struct MemberIdentity {
     pub generation: i32,
 }
 
+impl MemberIdentity {
+    /// Whether the client names neither a member nor a generation.
+    pub(in crate::consumer_group) fn is_non_member(&self) -> bool {
+        self.generation < 0 && self.member.is_empty() && self.instance_id.is_none()
+    }
+}
+
 /// A member's request for its assignment; the group leader's request carries the assignments of all members.
 #[derive(Clone, Debug)]
 pub struct SyncRequest {

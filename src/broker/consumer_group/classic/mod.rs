@@ -154,10 +154,9 @@ impl ClassicGroups {
     /// Checks that the sender may commit offsets now. A client that is not a member may commit only while the group has
     /// no members.
     pub(super) fn validate_commit(&mut self, identity: &MemberIdentity, now: Instant) -> Result<(), GroupError> {
-        let is_non_member = identity.generation < 0 && identity.member.is_empty() && identity.instance_id.is_none();
-        match self.update_group(&identity.group, now, |group| group.validate_commit(identity, is_non_member, now)) {
+        match self.update_group(&identity.group, now, |group| group.validate_commit(identity, now)) {
             Some(allowed) => allowed,
-            None if is_non_member || identity.generation < 0 => Ok(()),
+            None if identity.generation < 0 => Ok(()),
             None => Err(GroupError::UnknownMember),
         }
     }

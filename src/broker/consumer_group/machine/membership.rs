@@ -120,7 +120,8 @@ impl CoordinatorMachine {
         }
 
         self.last_group_id += 1;
-        let spec = GroupSpec::offset_based(self.last_group_id, start.unwrap_or(Position::Latest));
+        let start = start.unwrap_or(Position::Latest);
+        let spec = GroupSpec { id: self.last_group_id, epoch: 1, kind: Kind::Offset, start };
         self.groups.insert(name.clone(), Group::new(spec, self.generation_floor));
         Ok(true)
     }
@@ -255,7 +256,8 @@ impl Group {
         self.assign_uniformly(topics, names);
 
         let next = Generation(self.generation.0 + 1);
-        let mut changed_members = self.release_deleted_topics(topics);
+        let of_deleted_topics = self.owners.extract_if(.., |partition, _| !topics.contains_key(&partition.topic));
+        let mut changed_members: BTreeSet<_> = of_deleted_topics.map(|(_, owner)| owner.member).collect();
         for (partition, owner) in &mut self.owners {
             let is_target = self.target.get(partition) == Some(&owner.member);
             if is_target == owner.revoked_generation.is_none() {
@@ -271,12 +273,6 @@ impl Group {
         }
 
         self.grant_unowned_partitions(changed_members)
-    }
-
-    /// Removes the owners of partitions whose topics were deleted. Returns the members that lost a partition.
-    fn release_deleted_topics(&mut self, topics: &BTreeMap<TopicId, TopicInfo>) -> BTreeSet<MemberId> {
-        let deleted: Vec<_> = self.owners.keys().filter(|p| !topics.contains_key(&p.topic)).copied().collect();
-        deleted.iter().filter_map(|partition| self.owners.remove(partition)).map(|owner| owner.member).collect()
     }
 
     /// Grants each partition without an owner to its target. `changed_members` holds the members whose assignment the

@@ -33,10 +33,3 @@ pub struct GroupSpec {
     #[serde(rename = "s")]
     pub start: Position,
 }
-
-impl GroupSpec {
-    /// Creates the specification of a group that keeps an offset per partition.
-    pub fn offset_based(id: u64, start: Position) -> Self {
-        Self { id, epoch: 1, kind: Kind::Offset, start }
-    }
-}

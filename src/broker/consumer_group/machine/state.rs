@@ -265,11 +265,6 @@ impl Group {
         self.owners.get(&partition).map(|owner| &owner.member)
     }
 
-    /// Returns a partition's intended owner.
-    pub fn target_owner(&self, partition: TopicPartition) -> Option<&MemberId> {
-        self.target.get(&partition)
-    }
-
     /// Returns all partitions in which the group has recorded progress, a current owner or an intended owner.
     pub fn partitions(&self) -> BTreeSet<TopicPartition> {
         self.progress.keys().chain(self.owners.keys()).chain(self.target.keys()).copied().collect()

@@ -9,14 +9,10 @@ use highwater_protocol::{
     limits,
     types::{GroupName, TopicId, TopicName, TopicPartition},
 };
-use std::collections::{BTreeMap, BTreeSet};
-
-/// A topic that is new or has gained partitions, with its partition counts before (`from`) and after (`to`).
-struct TopicGrowth {
-    topic: TopicId,
-    from: u32,
-    to: u32,
-}
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 impl CoordinatorMachine {
     /// Finds a topic's id by its name.
@@ -54,10 +50,10 @@ impl CoordinatorMachine {
             if purged.is_none() {
                 self.purge_topics(&[topic]);
             }
-            let growth = self.upsert_topic(topic, info, &mut changed_topics);
+            let added = self.upsert_topic(topic, info, &mut changed_topics);
             changed_topics.insert(topic);
             for group in self.groups.values_mut().filter(|_| !is_first_update) {
-                group.init_added_partitions(&growth, &self.topics);
+                group.init_added_partitions(topic, &self.topics[&topic].name, added.clone());
             }
         }
 
@@ -81,7 +77,8 @@ impl CoordinatorMachine {
         Reply::TopicsUpdated { version }
     }
 
-    fn upsert_topic(&mut self, topic: TopicId, info: TopicInfo, changed_topics: &mut BTreeSet<TopicId>) -> TopicGrowth {
+    /// Adds or updates a topic, and returns the partitions that it has gained.
+    fn upsert_topic(&mut self, topic: TopicId, info: TopicInfo, changed_topics: &mut BTreeSet<TopicId>) -> Range<u32> {
         let before = self.topics.get(&topic).cloned();
         if let Some(before) = before.as_ref().filter(|before| before.name != info.name) {
             self.topic_ids.remove(&before.name);
@@ -94,7 +91,7 @@ impl CoordinatorMachine {
         let to = info.partitions.min(limits::PARTITIONS_PER_TOPIC_MAX).max(from);
         self.topic_ids.insert(info.name.clone(), topic);
         self.topics.insert(topic, TopicInfo { name: info.name, partitions: to });
-        TopicGrowth { topic, from, to }
+        from..to
     }
 
     /// Removes a deleted topic, and retains the groups' progress in it.
@@ -133,13 +130,10 @@ type Progress = BTreeMap<TopicPartition, PartitionProgress>;
 /// Moves the progress in a topic, and returns the bytes of its metadata.
 fn move_progress(topic: TopicId, from: &mut Progress, to: &mut Progress) -> u64 {
     let mut bytes = 0;
-    from.retain(|partition, progress| {
-        if partition.topic == topic {
-            bytes += progress.metadata_bytes();
-            to.insert(*partition, std::mem::take(progress));
-        }
-        partition.topic != topic
-    });
+    for (partition, progress) in from.extract_if(.., |partition, _| partition.topic == topic) {
+        bytes += progress.metadata_bytes();
+        to.insert(partition, progress);
+    }
     bytes
 }
 
@@ -151,18 +145,17 @@ impl Group {
 
     /// Commits offset 0 for partitions added to a topic that the group uses, whatever the group's start position: all
     /// their records are newer than the group.
-    fn init_added_partitions(&mut self, growth: &TopicGrowth, topics: &BTreeMap<TopicId, TopicInfo>) {
-        let Some(info) = topics.get(&growth.topic) else { return };
+    fn init_added_partitions(&mut self, topic: TopicId, name: &TopicName, added: Range<u32>) {
         // In a new topic, Kafka's members start where their own settings say.
         let is_subscribed =
-            self.group_type.is_classic() && self.members.values().any(|member| member.topics.contains(&info.name));
-        if !is_subscribed && !self.partitions().iter().any(|partition| partition.topic == growth.topic) {
+            self.group_type.is_classic() && self.members.values().any(|member| member.topics.contains(name));
+        if !is_subscribed && !self.partitions().iter().any(|partition| partition.topic == topic) {
             return;
         }
 
         // In a mirrored topic, the source's offsets must be able to replace these.
-        let is_copied = self.progress.iter().any(|(at, it)| at.topic == growth.topic && it.copied_version > 0);
-        for partition in (growth.from..growth.to).map(|partition| TopicPartition { topic: growth.topic, partition }) {
+        let is_copied = self.progress.iter().any(|(at, it)| at.topic == topic && it.copied_version > 0);
+        for partition in added.map(|partition| TopicPartition { topic, partition }) {
             let progress = self.progress.entry(partition).or_default();
             progress.copied_version = progress.copied_version.max(is_copied.into());
             progress.committed.get_or_insert(OffsetAndMetadata { offset: 0, leader_epoch: 0, metadata: String::new() });

@@ -133,25 +133,17 @@ impl Tracker {
         }
         let Some(roster) = roster else { return };
 
-        match self.groups.get_mut(name) {
-            Some(current) if matches!(&current.members.change, Change::Members(Some(it)) if **it == *roster) => {}
-            Some(current) => {
-                let change = Change::Members(Some(Box::new(roster.into_owned())));
-                let record = next_record(&self.log, &current.members, change, time_ms);
-                current.members = self.log.append(record, Some(&current.members));
-            }
-            None => {
-                let record = Record {
-                    offset: self.log.end(),
-                    timestamp_ms: time_ms,
-                    group: name.clone(),
-                    kafka_id: kafka_id.map(Arc::from),
-                    change: Change::Members(Some(Box::new(roster.into_owned()))),
-                };
-                let members = self.log.append(record, None);
-                self.groups.insert(name.clone(), CurrentRecords { members, offsets: BTreeMap::new() });
-            }
+        let previous = self.groups.get(name).map(|current| &*current.members);
+        if previous.is_some_and(|record| matches!(&record.change, Change::Members(Some(known)) if **known == *roster)) {
+            return;
         }
+
+        let kafka_id = previous.map_or_else(|| kafka_id.map(Arc::from), |record| record.kafka_id.clone());
+        let change = Change::Members(Some(Box::new(roster.into_owned())));
+        let record = Record { offset: self.log.end(), timestamp_ms: time_ms, group: name.clone(), kafka_id, change };
+        let members = self.log.append(record, previous);
+        let offsets = self.groups.remove(name).map(|current| current.offsets).unwrap_or_default();
+        self.groups.insert(name.clone(), CurrentRecords { members, offsets });
     }
 }
 

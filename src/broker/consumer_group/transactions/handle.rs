@@ -118,11 +118,6 @@ impl Groups {
         staging
     }
 
-    /// Waits until a coordinator on this node has a marker to send. Cancel safe.
-    pub async fn next_marker_delivery(&self) -> Option<MarkerDelivery> {
-        self.marker_deliveries().lock().await.recv().await
-    }
-
     /// Reports that all participants have applied a delivery's marker.
     pub fn complete_marker_delivery(&self, delivery: MarkerDelivery) {
         let (coordinator, _) = self.transaction_coordinator_of(&delivery.id);

@@ -72,8 +72,8 @@ pub(in crate::consumer_group) struct TransactionLeader {
 }
 
 impl TransactionLeader {
-    pub(in crate::consumer_group) fn new(outlet: Outlet) -> Self {
-        Self { outlet: Some(outlet), ..Self::default() }
+    pub(in crate::consumer_group) fn new(outlet: Option<Outlet>) -> Self {
+        Self { outlet, ..Self::default() }
     }
 
     /// Drops all state of the term, which fails the requests that wait for markers.
@@ -347,7 +347,7 @@ fn validate_kafka_member(
     identity: &MemberIdentity,
     stage: &StageOffsets,
 ) -> Result<(), GroupError> {
-    if identity.generation < 0 && identity.member.is_empty() && identity.instance_id.is_none() {
+    if identity.is_non_member() {
         return Ok(());
     }
 

@@ -236,12 +236,12 @@ impl Simulation {
         for (topic, info) in self.machine.topics() {
             let has_subscribers = group.members().values().any(|member| subscribes_to(member, *topic));
             for partition in (0..info.partitions).map(|partition| TopicPartition { topic: *topic, partition }) {
-                match group.target_owner(partition) {
+                match group.target.get(&partition) {
                     Some(member) => assert!(subscribes_to(&group.members()[member], *topic)),
                     None => assert!(!has_subscribers, "{partition} has subscribers but no target"),
                 }
                 assert!(
-                    group.target_owner(partition).is_none() || group.owner(partition).is_some(),
+                    group.target.get(&partition).is_none() || group.owner(partition).is_some(),
                     "a partition with a target must have an owner"
                 );
             }

@@ -4,8 +4,8 @@
 use super::{
     handle::ControllerView,
     machine::{
-        ALTER_TOPIC, AdminState, CREATE_TOPIC, Command, ControllerMachine, CreateTopic, DeleteTopic, GRACE_PERIOD,
-        GracePeriod, Rejection, Reply,
+        ALTER_TOPIC, CREATE_TOPIC, Command, ControllerMachine, CreateTopic, DeleteTopic, GRACE_PERIOD, GracePeriod,
+        Rejection, Reply,
     },
     response::{CommandOutput, ExecuteError, ExecuteResponse, rejection_to_api_error},
 };
@@ -37,11 +37,6 @@ pub(super) struct ControllerLogic {
     /// The state after the commands in flight. Prechecks use it, since two commands that pass separately may break a
     /// rule together.
     projected: Option<ControllerMachine>,
-}
-
-/// Whether a command removes a node, which must be possible while nodes are down.
-fn is_removal(command: &RawCommand) -> bool {
-    matches!(Command::decode(command), Some(Ok(Command::SetAdminState(set))) if set.state == AdminState::Removing)
 }
 
 impl ControllerLogic {
@@ -86,7 +81,7 @@ impl ControllerLogic {
 
         let raise = latest.feature_level_command_for(&command);
         if let Some(Ok(Command::RaiseFeatureLevel(raise))) = raise.as_ref().and_then(Command::decode)
-            && !is_removal(&command)
+            && !matches!(Command::decode(&command), Some(Ok(decoded)) if decoded.is_removal())
             && let Err(error) = self.state.check_no_node_is_down(raise.level)
         {
             return slot.respond(Err(ExecuteError::Rejected(error)));

@@ -348,7 +348,7 @@ impl Controller {
         let attempt = || async {
             match self.leader() {
                 Some(leader) if leader == self.0.node => self.execute_local(raw.clone(), ATTEMPT_TIMEOUT).await,
-                Some(leader) => self.forward(leader, &raw, ATTEMPT_TIMEOUT).await,
+                Some(leader) => self.forward(leader, &raw).await,
                 None => Err(ExecuteError::NotLeader { leader: None }),
             }
         };
@@ -419,39 +419,31 @@ impl Controller {
         }
     }
 
-    async fn forward(
-        &self,
-        leader: NodeId,
-        command: &RawCommand,
-        timeout: Duration,
-    ) -> Result<ExecuteResponse, ExecuteError> {
+    async fn forward(&self, leader: NodeId, command: &RawCommand) -> Result<ExecuteResponse, ExecuteError> {
         let request = [&[command.kind], &command.body[..]].concat();
-        let response = self.0.peer_client.send_request(leader, Service::Execute, request.into(), timeout).await;
+        let response = self.0.peer_client.send_request(leader, Service::Execute, request.into(), ATTEMPT_TIMEOUT).await;
         let bytes = response.map_err(|_| ExecuteError::NotLeader { leader: None })?;
         decode(&bytes).unwrap_or(Err(ExecuteError::TimedOut))
     }
 
     /// Serves [`Service::Execute`], a command that node `from` has forwarded. A node may register, or allocate producer
     /// ids, only for itself.
-    pub async fn serve_forwarded(&self, from: NodeId, mut request: Bytes) -> Bytes {
-        let claimed_node = |kind| match Command::decode(&RawCommand { kind, body: request.slice(1..) })?.ok()? {
-            Command::RegisterNode(register) => Some(register.node),
-            Command::AllocateProducerIds(take) => Some(take.node),
-            _ => None,
+    pub async fn serve_forwarded(&self, from: NodeId, request: Bytes) -> Bytes {
+        let command = request.first().map(|&kind| RawCommand { kind, body: request.slice(1..) });
+        let node = match command.as_ref().and_then(Command::decode) {
+            Some(Ok(Command::RegisterNode(register))) => register.node,
+            Some(Ok(Command::AllocateProducerIds(allocate))) => allocate.node,
+            _ => from,
         };
-        let impersonated = request.first().and_then(|kind| claimed_node(*kind)).filter(|node| *node != from);
 
-        let result = match (impersonated, request.is_empty()) {
-            (Some(node), _) => {
+        let result = match command {
+            _ if node != from => {
                 let message =
                     format!("node {from} cannot act on behalf of node {node}; send the command from node {node}");
                 Err(ExecuteError::Rejected(Refused::new(Code::Denied, message)))
             }
-            (None, true) => Err(ExecuteError::NotLeader { leader: None }),
-            (None, false) => {
-                let kind = request.split_to(1)[0];
-                self.execute_local(RawCommand { kind, body: request }, ATTEMPT_TIMEOUT).await
-            }
+            Some(command) => self.execute_local(command, ATTEMPT_TIMEOUT).await,
+            None => Err(ExecuteError::NotLeader { leader: None }),
         };
 
         encode(&result)

@@ -91,12 +91,9 @@ pub(super) fn rack_overlap(nodes: &BTreeMap<NodeId, NodeLoad>, node: NodeId, mem
 
 /// Computes the load of each node that is not being removed, from the placement of all groups but those of the
 /// controller and of deleted topics.
-pub fn node_loads(metadata: &Metadata, avoid: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeLoad> {
+pub fn node_loads(metadata: &Metadata) -> BTreeMap<NodeId, NodeLoad> {
     let mut loads = empty_loads(metadata);
-    loads.retain(|id, load| {
-        load.avoid = avoid.contains(id);
-        metadata.nodes.get(id).is_some_and(|node| node.state != AdminState::Removing)
-    });
+    loads.retain(|id, _| metadata.nodes.get(id).is_some_and(|node| node.state != AdminState::Removing));
     for (_, group) in metadata.groups.iter().filter(|(id, _)| id.0 != highwater_protocol::limits::CONTROLLER_GROUP) {
         if !metadata.is_deleted(group.purpose) {
             count_group(&mut loads, group, u32::saturating_add);

@@ -44,29 +44,23 @@ pub struct InitialMembership {
 
 /// Returns the steps that turn `hosted`, the replicas that `node` has now, into those that `metadata` assigns to it.
 pub fn plan(metadata: &Metadata, node: NodeId, hosted: &BTreeMap<GroupId, ReplicaId>) -> Vec<ReconcileStep> {
-    let wanted: BTreeMap<GroupId, (&Placement, ReplicaId, ReplicaState)> = metadata
-        .hosted_by(node)
-        .map(|(group, placement, replica)| (group, (placement, replica.id, replica.state)))
-        .collect();
-
-    let is_wanted = |(group, replica): &(&GroupId, &ReplicaId)| match wanted.get(group) {
-        Some((_, id, _)) => id <= *replica,
+    let assigned = |group: &GroupId| metadata.groups.get(group)?.hosted_by(node);
+    let is_wanted = |(group, replica): &(&GroupId, &ReplicaId)| match assigned(group) {
+        Some(assigned) => assigned.id <= **replica,
         None => metadata.recoveries.has_forgotten(**group, **replica),
     };
     let removals =
         hosted.iter().filter(|entry| !is_wanted(entry)).map(|(group, _)| ReconcileStep::Remove { group: *group });
 
-    let additions = wanted
-        .iter()
-        .filter(|(group, (_, id, state))| {
-            hosted.get(group).is_none_or(|current| current < id) && *state != ReplicaState::Faulty
-        })
-        .map(|(group, (placement, id, _))| ReconcileStep::Open {
-            group: *group,
-            replica: *id,
-            purpose: placement.purpose,
-            initial: initial_membership(placement, *id),
-        });
+    let missing = metadata.hosted_by(node).filter(|(group, _, replica)| {
+        hosted.get(group).is_none_or(|current| *current < replica.id) && replica.state != ReplicaState::Faulty
+    });
+    let additions = missing.map(|(group, placement, replica)| ReconcileStep::Open {
+        group,
+        replica: replica.id,
+        purpose: placement.purpose,
+        initial: initial_membership(placement, replica.id),
+    });
 
     removals.chain(additions).collect()
 }

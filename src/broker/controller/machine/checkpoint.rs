@@ -86,7 +86,7 @@ pub(super) fn read(bytes: &[u8]) -> Result<ControllerMachine, Damaged> {
         return Err(damaged("a Raft group or replica id is in use but was never allocated".into()));
     }
 
-    let loads = node_loads(&metadata, &BTreeSet::new());
+    let loads = node_loads(&metadata);
     let metadata = Arc::new(metadata);
     Ok(ControllerMachine { metadata, loads, next_group, next_replica, next_producer_block, feature_level })
 }

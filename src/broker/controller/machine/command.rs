@@ -249,6 +249,11 @@ pub enum Command {
 }
 
 impl Command {
+    /// Whether the command removes a node, which must be possible while nodes are down.
+    pub(crate) fn is_removal(&self) -> bool {
+        matches!(self, Self::SetAdminState(set) if set.state == super::AdminState::Removing)
+    }
+
     /// Encodes the command for the log.
     pub fn encode(&self) -> RawCommand {
         let (kind, body) = match self {

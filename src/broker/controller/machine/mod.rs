@@ -68,10 +68,7 @@ use highwater_raft::{
     GroupId, ReplicaId,
     machine::{Command as RawCommand, Damaged, EntryContext, Machine},
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 /// The type of side effects that an applied entry requests from the leader. The controller has none. Every node acts on
 /// the metadata that it has applied.
@@ -159,7 +156,7 @@ impl ControllerMachine {
         // Changes of placements update the loads themselves: a node that is rebuilt causes two for each replica.
         let changes_nodes = [BOOTSTRAP, REGISTER_NODE, SET_ADMIN_STATE, FINISH_REMOVAL, SET_NODE_RACK];
         if self.metadata.version != version && changes_nodes.contains(&raw.kind) {
-            self.loads = node_loads(&self.metadata, &BTreeSet::new());
+            self.loads = node_loads(&self.metadata);
         }
         result
     }

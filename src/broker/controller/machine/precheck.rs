@@ -5,8 +5,8 @@
 //! up to some level.
 
 use super::{
-    AdminState, CLUSTER_COMMANDS, Command, ControllerMachine, GracePeriod, Metadata, RaiseFeatureLevel, RegisterNode,
-    Rejection, Reply, Topic,
+    CLUSTER_COMMANDS, Command, ControllerMachine, GracePeriod, Metadata, RaiseFeatureLevel, RegisterNode, Rejection,
+    Reply, Topic,
     settings::{feature_gate, value_feature_gate},
 };
 use crate::controller::{placement::node_loads, queue_checks::TopicChange};
@@ -15,7 +15,7 @@ use highwater_protocol::{
     types::{NodeId, TopicId, TopicName},
 };
 use highwater_raft::machine::Command as RawCommand;
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 /// Describes the queues that need [`limits::QUEUE_UPGRADE_SINCE`] for their number.
 const ADDITIONAL_QUEUE: &str = "queue.GROUP for more than 32 queues per topic";
@@ -104,8 +104,7 @@ impl ControllerMachine {
             return None;
         }
 
-        let is_removal =
-            matches!(Command::decode(raw)?, Ok(Command::SetAdminState(it)) if it.state == AdminState::Removing);
+        let is_removal = Command::decode(raw)?.is_ok_and(|command| command.is_removal());
         let level_of = |node| if is_removal && is_down(node) { u32::MAX } else { level_of(node) };
         Some(Rejection::ClusterChangeUnsupported { node: self.node_below(limits::REASSIGNMENTS_SINCE, level_of)? })
     }
@@ -159,7 +158,7 @@ impl ControllerMachine {
         command: &Command,
         capacity_of: impl Fn(NodeId) -> Option<u32>,
     ) -> Result<Reply, Rejection> {
-        let before = Self { loads: node_loads(&metadata, &BTreeSet::new()), metadata, ..Self::default() };
+        let before = Self { loads: node_loads(&metadata), metadata, ..Self::default() };
         let mut after = before.scratch_copy(name);
         let reply = after.execute(command.clone())?;
         before.check_topic_change(&after, name, command, capacity_of)?;
@@ -257,6 +256,7 @@ mod tests {
         DirectoryId,
         machine::{EntryContext, Machine as _},
     };
+    use std::collections::BTreeSet;
 
     fn machine() -> ControllerMachine {
         let mut machine = ControllerMachine::default();

@@ -109,13 +109,12 @@ impl Metadata {
 impl ControllerMachine {
     pub(super) fn recover(&mut self, command: Recover) -> Reply {
         let Recover { plan, fence, mut restarts } = command;
-        let known = self.metadata.clone();
+        let known = &self.metadata;
         restarts.retain(|restart| {
             known.recoveries.restart_of(restart.group).is_none_or(|earlier| earlier.term < restart.term)
                 && known.groups.contains_key(&restart.group)
                 && restart.replica.is_none_or(|replica| replica.0 < self.next_replica + SKIPPED_IDS)
         });
-        drop(known);
         if restarts.is_empty() {
             return Reply::Recorded;
         }

@@ -355,24 +355,16 @@ impl Settings {
         Ok(())
     }
 
-    fn set_copy_source(&mut self, name: &str, source: &str, value: Option<&str>) -> Result<(), SettingError> {
-        match value {
-            None => self.remove(name),
-            Some(value @ "true") if source.parse::<TopicName>().is_ok() => self.insert(name, value),
-            Some(value) => {
-                let expected = "the name of a topic, and the value true".into();
-                return Err(SettingError::InvalidValue { name: COPY_NAME_PATTERN, value: value.into(), expected });
-            }
+    fn set_copy_source(&mut self, name: &str, source: &str, value: &str) -> Result<(), SettingError> {
+        if value != "true" || source.parse::<TopicName>().is_err() {
+            let expected = "the name of a topic, and the value true".into();
+            return Err(SettingError::InvalidValue { name: COPY_NAME_PATTERN, value: value.into(), expected });
         }
+        self.insert(name, value);
         Ok(())
     }
 
-    fn set_kafka_setting(&mut self, name: &str, value: Option<&str>) -> Result<(), SettingError> {
-        let Some(value) = value else {
-            self.remove(name);
-            return Ok(());
-        };
-
+    fn set_kafka_setting(&mut self, name: &str, value: &str) -> Result<(), SettingError> {
         let others = self.iter().filter(|(other, _)| is_kafka_setting(other) && *other != name).count();
         if others >= KAFKA_SETTINGS_MAX || name.len() + value.len() > STORED_BYTES_MAX {
             let expected = format!(
@@ -390,6 +382,11 @@ impl Settings {
         if is_queue_setting(name) {
             return self.set_queue(name, value, limits::FEATURE_LEVEL);
         }
+        let Some(value) = value else {
+            let has_pattern = is_kafka_setting(name) || copy_source(name).is_some();
+            self.remove(if has_pattern { name } else { find_setting(name)?.name });
+            return Ok(());
+        };
         if is_kafka_setting(name) {
             return self.set_kafka_setting(name, value);
         }
@@ -398,12 +395,8 @@ impl Settings {
         }
 
         let SettingDef { name, values, .. } = find_setting(name)?;
-        let invalid =
-            |value: &str| SettingError::InvalidValue { name, value: value.into(), expected: values.expected() };
-        match value {
-            Some(value) => self.insert(name, &values.to_stored(value).ok_or_else(|| invalid(value))?),
-            None => self.remove(name),
-        }
+        let invalid = || SettingError::InvalidValue { name, value: value.into(), expected: values.expected() };
+        self.insert(name, &values.to_stored(value).ok_or_else(invalid)?);
         Ok(())
     }
 

@@ -194,9 +194,8 @@ impl ControllerMachine {
             true => limits::REPLICAS_PER_NODE_MAX,
             false => limits::LOADED_REPLICAS_MAX,
         };
-        let mut hosted: BTreeMap<NodeId, u32> = loads.iter().map(|(node, load)| (*node, load.replicas)).collect();
         for node in placed.iter().flatten() {
-            let replicas = hosted.entry(*node).or_default();
+            let replicas = &mut loads.entry(*node).or_default().replicas;
             *replicas += 1;
             if *replicas > replicas_max {
                 return Err(Rejection::NodeReplicaLimit { node: *node });

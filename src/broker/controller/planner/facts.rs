@@ -132,7 +132,7 @@ pub fn nodes_to_avoid(metadata: &Metadata, facts: &Facts, replicas: u32) -> BTre
 /// Chooses `count` nodes for the controller or a coordinator, changing `keep` as little as possible. Only nodes that
 /// are alive, active and not full are added, so the result may be shorter.
 pub fn choose_nodes(metadata: &Metadata, facts: &Facts, keep: &[NodeId], count: usize) -> Vec<NodeId> {
-    let mut loads = node_loads(metadata, &BTreeSet::new());
+    let mut loads = node_loads(metadata);
     let is_fit = |node: &NodeId| {
         metadata.nodes.get(node).is_some_and(|node| node.state == AdminState::Active)
             && facts.nodes.get(node).is_some_and(|node| node.is_alive && !node.is_full)

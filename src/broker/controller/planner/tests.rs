@@ -65,7 +65,9 @@ impl Cluster {
     /// Creates a topic as the controller would.
     fn create(&mut self, topic: &str, partitions: u32, replicas: u32, bytes: u64) -> Vec<GroupId> {
         let avoid = nodes_to_avoid(&self.metadata, &self.facts, replicas);
-        let placed = place(&node_loads(&self.metadata, &avoid), partitions, replicas).unwrap();
+        let mut loads = node_loads(&self.metadata);
+        loads.iter_mut().for_each(|(node, load)| load.avoid = avoid.contains(node));
+        let placed = place(&loads, partitions, replicas).unwrap();
         self.create_on(topic, &placed, bytes)
     }
 
@@ -135,7 +137,7 @@ impl Cluster {
     }
 
     fn counts(&self, count: fn(&NodeLoad) -> u32) -> Vec<u32> {
-        node_loads(&self.metadata, &BTreeSet::new()).values().map(count).collect()
+        node_loads(&self.metadata).values().map(count).collect()
     }
 
     fn move_refusal(&self, group: GroupId, nodes: &[u32]) -> String {

@@ -100,7 +100,7 @@ impl Model {
         let after = self.machine.metadata();
         assert_eq!(before.version == after.version, before == after, "version and metadata change together");
         assert!(result.is_ok() || before == after, "a rejected command changes nothing");
-        assert_eq!(self.machine.loads, crate::controller::placement::node_loads(&after, &BTreeSet::new()));
+        assert_eq!(self.machine.loads, crate::controller::placement::node_loads(&after));
     }
 
     fn run_step(&mut self, step: &Step) {

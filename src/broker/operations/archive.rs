@@ -1,6 +1,6 @@
 //! Requests about tiered storage. The crate `highwater-archive` serves those that need the bucket.
 
-use super::ServiceRequest;
+use super::{ServiceRequest, topics::find_topic};
 use crate::{Broker, peer};
 use highwater_protocol::{
     api::{self, Code, ErrorCode, Message, PartitionStorage, Refused},
@@ -25,9 +25,7 @@ impl Broker {
         request: api::DescribeArchive,
     ) -> Result<api::ArchiveDescription, Refused> {
         let metadata = self.controller.metadata();
-        let unknown =
-            || Refused::new(Code::UnknownTopic, format!("topic {} does not exist; check the name", request.topic));
-        let topic = metadata.topics.get(&request.topic).ok_or_else(unknown)?.id;
+        let topic = find_topic(&metadata, &request.topic)?.id;
         let partitions = peer::archive::describe(&self.controller, &*self.peer_client, topic).await;
         Ok(construct!(api::ArchiveDescription { is_tiered: metadata.tiering_of(topic).is_some(), partitions }))
     }

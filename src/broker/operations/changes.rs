@@ -5,7 +5,7 @@
 //! - Applying starts the moves that the request lists, and no others. It checks them again, since the cluster may have
 //!   changed after the plan was made.
 
-use super::{COMMAND_TIMEOUT, moves::running_moves};
+use super::moves::running_moves;
 use crate::{
     Broker,
     controller::{
@@ -142,7 +142,7 @@ impl Broker {
     /// Returns metadata that includes every change made before the call, if the cluster can change its shape.
     pub(super) async fn current_metadata(&self) -> Result<Arc<Metadata>, Refused> {
         self.check_follows_controller()?;
-        self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())?;
+        self.sync_metadata().await?;
 
         // Dead nodes are left to the controller's leader, which lets them be removed.
         for node in self.peer_client.live_peers().into_iter().filter(|_| self.controller.feature_level() < MOVES_SINCE)

@@ -44,8 +44,7 @@ impl Broker {
             GroupPurpose::Controller | GroupPurpose::Coordinator => self.may_list_partition_of(None),
         });
         if let Some(name) = &request.topic {
-            let unknown = || Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"));
-            let id = metadata.topics.get(name).ok_or_else(unknown)?.id;
+            let id = super::topics::find_topic(&metadata, name)?.id;
             running
                 .retain(|(_, placement, _)| matches!(placement.purpose, GroupPurpose::Partition(it) if it.topic == id));
         }

@@ -3,8 +3,8 @@
 
 use crate::{
     Broker,
-    metrics::{Metrics, ReasonLabel},
-    partition::{Produce, ProduceError, Role, Watermarks, machine},
+    metrics::ReasonLabel,
+    partition::{Handle, Produce, ProduceError, Role, Watermarks, machine},
     runtime::{BytePermit, ReplySlot},
 };
 use futures_util::{FutureExt, future::BoxFuture};
@@ -48,7 +48,8 @@ impl ProduceStats {
         }
     }
 
-    fn record(&self, metrics: &Metrics, produced: &Result<api::Produced, Refused>) {
+    fn record(&self, broker: &Broker, produced: &Result<api::Produced, Refused>) {
+        let metrics = &broker.metrics;
         metrics.produce_seconds.observe(self.started.elapsed().as_secs_f64());
         match produced {
             // No records were added, or the outcome is unknown because no acknowledgement was requested.
@@ -58,9 +59,7 @@ impl ProduceStats {
                 metrics.produce_records.inc_by(self.records);
                 metrics.produce_bytes.inc_by(self.bytes);
             }
-            Err(error) => {
-                metrics.produce_rejected.get_or_create(&ReasonLabel { reason: error.code.name() }).inc();
-            }
+            Err(error) => broker.record_produce_rejection(error),
         }
     }
 }
@@ -94,8 +93,8 @@ impl Broker {
         log_append_time: Option<i64>,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let stats = ProduceStats::new(&batches);
-        let produced = match self.prepare_batches(produce, &mut batches, log_append_time) {
-            Ok(()) => self.submit_to_partition(produce, batches, permit),
+        let produced = match self.admit_write(produce, &mut batches, log_append_time) {
+            Ok(handle) => self.submit_to_partition(handle, produce, batches, permit),
             Err(error) => std::future::ready(Err(error)).boxed(),
         };
 
@@ -103,7 +102,7 @@ impl Broker {
         let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
         async move {
             let produced = produced.await.map_err(|error| broker.map_offline_error(partition, error));
-            stats.record(&broker.metrics, &produced);
+            stats.record(&broker, &produced);
             if produced.as_ref().is_ok_and(|produced| !produced.duplicate) {
                 broker.record_topic_produce(partition.topic, stats.records, stats.bytes);
             }
@@ -123,9 +122,7 @@ impl Broker {
         log_append_time: Option<i64>,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let mut stamped = [batch.clone()];
-        let validated = self.prepare_batches(produce, &mut stamped, log_append_time);
-        let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
-        if let Ok(handle) = validated.and_then(|()| self.find_partition_for_write(partition)) {
+        if let Ok(handle) = self.admit_write(produce, &mut stamped, log_append_time) {
             handle.propose(machine::produce_allowing_unknown_producer(stamped[0].bytes().clone()));
         }
 
@@ -133,11 +130,12 @@ impl Broker {
         self.produce_with_append_time(produce, vec![batch], permit, log_append_time)
     }
 
-    /// Authorizes a write, stamps its batches with the log append time, if any, and validates them.
-    fn prepare_batches(&self, produce: &api::Produce, batches: &mut [Batch], time: Option<i64>) -> Result<(), Refused> {
+    /// Authorizes a write, stamps its batches with the log append time, if any, validates them, and finds the replica.
+    fn admit_write(&self, produce: &api::Produce, batches: &mut [Batch], time: Option<i64>) -> Result<Handle, Refused> {
         self.check_may_produce(produce.topic)?;
         set_log_append_time(batches, time)?;
-        self.validate_batches(produce, batches)
+        self.validate_batches(produce, batches)?;
+        self.find_partition_for_write(TopicPartition { topic: produce.topic, partition: produce.partition })
     }
 
     /// Whether this node leads the partition but can never commit, because most replicas are damaged. A newly elected
@@ -175,7 +173,7 @@ impl Broker {
         }
     }
 
-    /// Counts, in the metrics, a produce that was rejected before it reached its partition.
+    /// Counts, in the metrics, a produce that was rejected.
     pub fn record_produce_rejection(&self, error: &Refused) {
         self.metrics.produce_rejected.get_or_create(&ReasonLabel { reason: error.code.name() }).inc();
     }
@@ -288,15 +286,12 @@ impl Broker {
 
     fn submit_to_partition(
         &self,
+        handle: Handle,
         produce: &api::Produce,
         batches: Vec<Batch>,
         permit: BytePermit,
     ) -> BoxFuture<'static, Result<api::Produced, Refused>> {
         let partition = TopicPartition { topic: produce.topic, partition: produce.partition };
-        let handle = match self.find_partition_for_write(partition) {
-            Ok(handle) => handle,
-            Err(refused) => return std::future::ready(Err(refused)).boxed(),
-        };
 
         if handle.first_unsettled_offset().is_none() {
             // Queues are attached before a partition's first records, or `start=latest` would skip these.

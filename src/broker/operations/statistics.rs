@@ -1,11 +1,13 @@
 //! The node's counters and its latest measurements, for the console.
 
-use crate::{Broker, controller::machine::Metadata};
+use crate::{
+    Broker,
+    controller::machine::{Metadata, Topic},
+};
 use highwater_protocol::{
-    api::{Activity, Code, Coverage, InspectTopic, Refused, Statistics, TopicInspection, TopicReader, TopicSizes},
+    api::{Activity, Coverage, InspectTopic, Refused, Statistics, TopicInspection, TopicReader, TopicSizes},
     construct,
     types::{
-        TopicName,
         security::Operation,
         setting_table::SettingDef,
         settings::{self, UNLIMITED},
@@ -54,18 +56,16 @@ impl Broker {
 
     pub(super) fn inspect_topic(&self, InspectTopic { topic }: &InspectTopic) -> Result<TopicInspection, Refused> {
         let metadata = self.controller.metadata();
-        let unknown = || Refused::new(Code::UnknownTopic, format!("topic {topic} does not exist; check the name"));
-        let id = metadata.topics.get(topic).ok_or_else(unknown)?.id;
+        let topic = super::topics::find_topic(&metadata, topic)?;
 
         let readers = self.metrics.activity.readers.load_full();
         let is_visible = |reader: &&TopicReader| self.may(Operation::Describe, (&reader.group).into());
-        let readers = readers.by_topic.get(&id).into_iter().flatten().filter(is_visible).cloned().collect();
+        let readers = readers.by_topic.get(&topic.id).into_iter().flatten().filter(is_visible).cloned().collect();
         Ok(construct!(TopicInspection { settings: self.effective_settings(&metadata, topic), readers }))
     }
 
     /// Returns the value that applies to a topic, for each setting that has a default.
-    fn effective_settings(&self, metadata: &Metadata, name: &TopicName) -> Vec<(String, String)> {
-        let Some(topic) = metadata.topics.get(name) else { return Vec::new() };
+    fn effective_settings(&self, metadata: &Metadata, topic: &Topic) -> Vec<(String, String)> {
         let (own, retention) = (&topic.settings, &self.config.retention);
         let tiered = metadata.tiering_of(topic.id);
 

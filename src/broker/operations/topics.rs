@@ -208,10 +208,8 @@ impl Broker {
     fn alteration_command(&self, alter: api::AlterTopic) -> Result<Command, Refused> {
         let api::AlterTopic { name, mut settings, partitions } = alter;
         settings.iter_mut().for_each(|(name, value)| value.iter_mut().for_each(|value| normalize(name, value)));
-        let replication_factor = || match self.controller.metadata().topics.get(&name) {
-            Some(topic) => Ok(topic.replication_factor),
-            None => Err(Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"))),
-        };
+        let replication_factor =
+            || find_topic(&self.controller.metadata(), &name).map(|topic| topic.replication_factor);
         for (name, value) in &settings {
             value.iter().try_for_each(|value| check_kafka_setting(name, value, replication_factor))?;
         }
@@ -345,6 +343,11 @@ impl Broker {
         }
         Ok(Done {})
     }
+}
+
+pub(super) fn find_topic<'a>(metadata: &'a Metadata, name: &TopicName) -> Result<&'a Topic, Refused> {
+    let unknown = || Refused::new(Code::UnknownTopic, format!("topic {name} does not exist; check the name"));
+    metadata.topics.get(name).ok_or_else(unknown)
 }
 
 pub(super) fn partition_metadata(

@@ -173,8 +173,8 @@ impl ClientRegistry {
         mut identity: ClientIdentity,
         counting: Counting,
     ) -> Result<(ClientRegistration, ClientMeter), Refused> {
-        let end = (0..=limits::QUOTA_CLIENT_ID_BYTES_MAX).rfind(|end| identity.client_id.is_char_boundary(*end));
-        identity.client_id = identity.client_id[..end.unwrap_or(0)].to_owned();
+        let end = identity.client_id.floor_char_boundary(limits::QUOTA_CLIENT_ID_BYTES_MAX);
+        identity.client_id = identity.client_id[..end].to_owned();
 
         // Quotas are looked up under the lock, so that no change falls between the lookup and the next `apply_quotas`.
         let state = &mut *self.0.state.lock();

@@ -41,8 +41,7 @@ impl JmsAddress {
     /// Returns the address as [`JMS_DESTINATION_SETTING`] stores it.
     fn stored_text(&self) -> &str {
         let text = self.text.as_deref().unwrap_or(self.topic.as_str());
-        let end = (0..=text.len().min(JMS_ADDRESS_BYTES_MAX)).rfind(|end| text.is_char_boundary(*end));
-        &text[..end.unwrap_or(0)]
+        &text[..text.floor_char_boundary(JMS_ADDRESS_BYTES_MAX)]
     }
 
     /// Rejects a topic that was created for another address, whose messages would mix with those of this one.

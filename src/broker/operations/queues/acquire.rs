@@ -231,13 +231,12 @@ impl Acquisition {
             consumer: *consumer,
             readable: Readable::default(),
         };
-        let name_end = (0..=limits::QUEUE_WORKER_NAME_BYTES_MAX).rfind(|end| worker.is_char_boundary(*end));
         let bytes_max = if acquire.bytes_max == 0 { limits::FETCH_BYTES_MAX } else { acquire.bytes_max };
 
         Ok(Self {
             requester: Requester { owner: connection.owner(), demand, needs_upgrade },
             holder: LeaseHolder {
-                worker: worker[..name_end.unwrap_or(0)].into(),
+                worker: worker[..worker.floor_char_boundary(limits::QUEUE_WORKER_NAME_BYTES_MAX)].into(),
                 request: *request,
                 lease_ms: *lease_ms,
                 is_durable,

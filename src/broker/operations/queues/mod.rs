@@ -316,10 +316,7 @@ impl Broker {
     }
 
     pub(super) async fn purge_queue(&self, purge: api::PurgeQueue) -> Result<api::Purged, Refused> {
-        if let Some((first, end)) = purge.ranges.iter().find(|(first, end)| first >= end) {
-            let message = format!("invalid offset range {first}..{end}: end must be greater than start");
-            return Err(Refused::new(Code::BadRequest, message));
-        }
+        purge.ranges.iter().try_for_each(|&(first, end)| check_range(first, end))?;
 
         let partition = TopicPartition { topic: purge.topic, partition: purge.partition };
         let queue = self.find_queue(QueueAccess::Purge, &purge.group, partition)?;
@@ -354,15 +351,17 @@ fn check_partition_count(partitions: usize) -> Result<(), Refused> {
     if partitions > max_partitions { Err(Refused::new(Code::BadRequest, message())) } else { Ok(()) }
 }
 
+fn check_range(first: u64, end: u64) -> Result<(), Refused> {
+    let message = || format!("invalid offset range {first}..{end}: end must be greater than start");
+    if first >= end { Err(Refused::new(Code::BadRequest, message())) } else { Ok(()) }
+}
+
 /// Validates the offset ranges of leases that a client sent.
 fn check_leases<'a>(leases: impl Iterator<Item = &'a Lease>) -> Result<(), Refused> {
     let mut records = 0_u64;
     let max_records = limits::QUEUE_SETTLED_MAX as u64;
     for Lease { first, end, id: lease, .. } in leases {
-        if first >= end {
-            let message = format!("invalid offset range {first}..{end}: end must be greater than start");
-            return Err(Refused::new(Code::BadRequest, message));
-        }
+        check_range(*first, *end)?;
 
         records = records.saturating_add(if *lease == 0 { 1 } else { end - first });
         if records > max_records {

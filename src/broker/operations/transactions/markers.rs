@@ -233,7 +233,7 @@ impl Broker {
 
         // This node may not know yet that a topic is deleted, and that the controller has its marker.
         if self.controller.feature_level() >= limits::UNDELETE_SINCE {
-            self.controller.sync(COMMAND_TIMEOUT).await.map_err(|error| error.to_api_error())?;
+            self.sync_metadata().await?;
             recipients.retain(|recipient| self.as_deleted_partition(*recipient).is_none());
         }
 

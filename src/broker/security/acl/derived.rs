@@ -10,7 +10,7 @@
 //!   caused the copy.
 //! - A right on a consumer group alone opens no records.
 
-use crate::controller::machine::{AclIndex, Metadata, Settings, Subject};
+use crate::controller::machine::{Metadata, Settings, Subject};
 use highwater_protocol::{
     api::AccessStep,
     limits,
@@ -27,7 +27,6 @@ const DEPTH_MAX: usize = 64;
 
 /// One decision for one client.
 pub(crate) struct Decision<'a> {
-    acls: &'a AclIndex,
     metadata: &'a Metadata,
     subject: Subject<'a>,
     /// Whether the cluster records sources. Until it does, a group's topics belong to all who may read the group.
@@ -72,7 +71,6 @@ fn splits(text: &str) -> impl Iterator<Item = (&str, &str)> {
 impl<'a> Decision<'a> {
     pub(crate) fn new(metadata: &'a Metadata, feature_level: u32, subject: Subject<'a>, is_rocketmq: bool) -> Self {
         Self {
-            acls: metadata.security.acls(),
             metadata,
             subject,
             records_sources: feature_level >= limits::COPY_SOURCES_SINCE,
@@ -99,7 +97,7 @@ impl<'a> Decision<'a> {
     }
 
     fn look_up(&mut self, operation: Operation, resource: (ResourceType, &str), reason: &str) -> Option<Effect> {
-        let acl = self.acls.decide(self.subject, operation, resource.0, resource.1);
+        let acl = self.metadata.security.acls().decide(self.subject, operation, resource.0, resource.1);
         if let Some(steps) = &mut self.steps {
             steps.push(AccessStep::new(operation, resource, reason.into(), acl.cloned()));
         }

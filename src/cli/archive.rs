@@ -5,7 +5,7 @@ use crate::{
     output::{self, OutputFormat, Row, or_dash, pluralize},
     time::format_time,
 };
-use highwater_client::{Admin, ArchivedCluster, ClusterRestore, RecoveryPoint};
+use highwater_client::{Admin, ArchivedCluster, Client, ClusterRestore, RecoveryPoint};
 use highwater_protocol::{
     api::Code,
     types::{TopicName, display::escape},
@@ -135,11 +135,8 @@ impl Row for PartitionRow {
     }
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<()> {
-    context.with_connection(async |client| execute(&context, &client.admin(), command).await).await
-}
-
-async fn execute(context: &CommandContext, admin: &Admin, command: Command) -> anyhow::Result<()> {
+pub(super) async fn run(context: &CommandContext, client: &Client, command: Command) -> anyhow::Result<()> {
+    let admin = &client.admin();
     match command {
         Command::List => {
             let clusters = await_response(admin.archived_clusters()).await.map_err(error_with_advice)?;

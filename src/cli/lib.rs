@@ -194,6 +194,11 @@ impl CommandContext {
         self.with_connection(async |client| await_response(requests(client)).await).await
     }
 
+    /// Like [`with_client`](Self::with_client), for admin requests.
+    async fn with_admin<T>(&self, requests: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        self.with_client(async |client| requests(&client.admin()).await).await
+    }
+
     /// Like [`with_client`](Self::with_client), for a single admin request. Its error gets advice.
     async fn request<T, E: Advice + std::error::Error>(
         &self,
@@ -208,6 +213,15 @@ impl CommandContext {
         let result = Box::pin(command(&client)).await;
         client.disconnect().await;
         result
+    }
+
+    /// Runs `command` with a client, which is disconnected whatever the result.
+    async fn run<A, T>(
+        &self,
+        command: impl AsyncFnOnce(&Self, &Client, A) -> anyhow::Result<T>,
+        args: A,
+    ) -> anyhow::Result<T> {
+        self.with_connection(async |client| command(self, client, args).await).await
     }
 
     /// Connects a client to the cluster.
@@ -271,8 +285,8 @@ fn parse_and_run(args: Vec<OsString>) -> ExitCode {
         Command::Schedule(command) => block_on(schedule::run(context, command)),
         Command::Why(args) => block_on(why::run(context, args)),
         Command::Group(command) => block_on(group::run(context, command)),
-        Command::Mirror(command) => block_on(mirror::run(context, command)),
-        Command::Archive(command) => block_on(archive::run(context, command)),
+        Command::Mirror(command) => block_on(context.run(mirror::run, command)),
+        Command::Archive(command) => block_on(context.run(archive::run, command)),
         Command::Transaction(command) => block_on(transaction::run(context, command)),
         Command::Cluster(command) => block_on(cluster::run(context, command)),
         Command::Acl(command) => block_on(acl::run(context, command)),

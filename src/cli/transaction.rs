@@ -126,13 +126,11 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
             context.output.print_rows(&rows, if all { "no transactional ids" } else { "no unfinished transactions" })
         }
         Command::Describe { id } => {
-            let details = context
-                .with_client(async |client| {
-                    let admin = client.admin();
-                    let transaction = admin.describe_transaction(&id).await.map_err(error_with_advice)?;
-                    Ok(TransactionDetails::new(&transaction, &admin.topics().await.unwrap_or_default()))
-                })
-                .await?;
+            let details = context.with_admin(async |admin| {
+                let transaction = admin.describe_transaction(&id).await.map_err(error_with_advice)?;
+                Ok(TransactionDetails::new(&transaction, &admin.topics().await.unwrap_or_default()))
+            });
+            let details = details.await?;
             context.output.print_value(&details, || details.format())
         }
     }

@@ -167,9 +167,9 @@ fn print_acls(context: &CommandContext, acls: &[Acl], empty_notice: &str) -> any
 }
 
 async fn add(context: &CommandContext, acls: Vec<Acl>) -> anyhow::Result<ExitCode> {
-    let mode = context.with_client(async |client| {
-        client.admin().create_acls(acls.clone()).await.map_err(error_with_advice)?;
-        Ok(security_mode(&client.admin()).await)
+    let mode = context.with_admin(async |admin| {
+        admin.create_acls(acls.clone()).await.map_err(error_with_advice)?;
+        Ok(security_mode(admin).await)
     });
     let mode = mode.await?;
 
@@ -196,8 +196,8 @@ async fn remove(
     selected: Option<Vec<Acl>>,
 ) -> anyhow::Result<ExitCode> {
     let filter = AclFilter { principal: Some(principal.clone()), ..AclFilter::default() };
-    let removed = context.with_client(async |client| {
-        let mut existing = client.admin().acls(filter).await.map_err(error_with_advice)?;
+    let removed = context.with_admin(async |admin| {
+        let mut existing = admin.acls(filter).await.map_err(error_with_advice)?;
         existing.retain(|acl| selected.as_ref().is_none_or(|selected| selected.contains(acl)));
 
         // The list may come from a node that lags, so ACLs that it lacks are removed too.
@@ -205,7 +205,7 @@ async fn remove(
         // A `Deny` goes last, so that no step grants more than before.
         doomed.sort_by_key(|acl| std::cmp::Reverse(acl.effect));
         for acls in doomed.chunks(limits::SECURITY_CHANGES_MAX) {
-            client.admin().delete_acls(acls.to_vec()).await.map_err(error_with_advice)?;
+            admin.delete_acls(acls.to_vec()).await.map_err(error_with_advice)?;
         }
         Ok(existing)
     });

@@ -50,18 +50,15 @@ struct Benchmark<'a> {
 }
 
 /// Runs the benchmark, and deletes its topics whatever the result. A missed target is a result, not an error.
-pub(super) async fn run(context: CommandContext, args: CompactionArgs) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
+pub(super) async fn run(context: &CommandContext, client: &Client, args: CompactionArgs) -> anyhow::Result<ExitCode> {
     let setup = |partitions| SetupArgs { partitions, replicas: 0, size: args.size, probe_dir: None };
     let (single, spread) = (setup(1), setup(PRODUCER_PARTITIONS));
 
-    let benchmark = Benchmark { context: &context, args: &args, client: &client };
+    let benchmark = Benchmark { context, args: &args, client };
     let measure = async |topics: Vec<(TopicName, u32)>| {
         Box::pin(benchmark.measure([0, 1, 2, 3].map(|index: usize| topics[index].0.clone()))).await
     };
-    let result = Box::pin(with_temp_topics(&client, &[&single, &single, &single, &spread], measure)).await;
-    client.disconnect().await;
-    result
+    Box::pin(with_temp_topics(client, &[&single, &single, &single, &spread], measure)).await
 }
 
 impl Benchmark<'_> {

@@ -100,25 +100,21 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of sent records whose acknowledgement has not been awaited; the producer's buffer bounds their bytes.
 const PENDING_RECEIPTS_MAX: usize = 100_000;
 
-pub(crate) async fn run(context: CommandContext, args: ConsumeArgs) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let disk = args.bed.probe_disk(&context)?;
+pub(crate) async fn run(context: &CommandContext, client: &Client, args: ConsumeArgs) -> anyhow::Result<ExitCode> {
+    let disk = args.bed.probe_disk(context)?;
 
-    let result = match &args.topic {
-        Some(topic) => read_topic_twice(&context, &args, &client, topic, None, disk).await,
+    match &args.topic {
+        Some(topic) => read_topic_twice(context, &args, client, topic, None, disk).await,
         None => {
-            with_temp_topic(&client, &args.bed, async |topic: TopicName, _: u32| {
+            with_temp_topic(client, &args.bed, async |topic: TopicName, _: u32| {
                 let notice = || Some(format!("writing {} MB, then reading it twice", args.megabytes));
                 let write_time =
-                    with_wait_notice(notice, fill_topic(&client, &topic, args.megabytes, args.bed.size)).await?;
-                read_topic_twice(&context, &args, &client, &topic, Some(write_time), disk).await
+                    with_wait_notice(notice, fill_topic(client, &topic, args.megabytes, args.bed.size)).await?;
+                read_topic_twice(context, &args, client, &topic, Some(write_time), disk).await
             })
             .await
         }
-    };
-
-    client.disconnect().await;
-    result
+    }
 }
 
 /// Reads the topic twice and prints the results. `write_time` is the time that filling the topic took.
@@ -235,19 +231,21 @@ async fn read_topic(client: &Client, topic: &TopicName) -> anyhow::Result<ReadSa
     Ok(ReadSample { megabytes, mb_per_s: megabytes / start.elapsed().as_secs_f64() })
 }
 
-pub(crate) async fn run_latency(context: CommandContext, args: LatencyArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run_latency(
+    context: &CommandContext,
+    client: &Client,
+    args: LatencyArgs,
+) -> anyhow::Result<ExitCode> {
     // Producer and consumer have separate connections, so that deliveries never queue behind the producer's packets.
-    let client = context.connect().await?;
     let consumer_client = context.connect().await?;
-    let disk = args.bed.probe_disk(&context)?;
+    let disk = args.bed.probe_disk(context)?;
 
-    let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, _: u32| {
+    let result = with_temp_topic(client, &args.bed, async |topic: TopicName, _: u32| {
         let notice = || Some(format!("sending {}, one at a time", output::pluralize(args.records, "record")));
-        with_wait_notice(notice, measure_latency(&context, &args, (&client, &consumer_client), &topic, disk)).await
+        with_wait_notice(notice, measure_latency(context, &args, (client, &consumer_client), &topic, disk)).await
     })
     .await;
 
-    client.disconnect().await;
     consumer_client.close();
     result
 }

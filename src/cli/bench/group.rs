@@ -91,11 +91,10 @@ impl Progress {
     }
 }
 
-pub(crate) async fn run(context: CommandContext, args: GroupArgs) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, _: u32| {
+pub(crate) async fn run(context: &CommandContext, client: &Client, args: GroupArgs) -> anyhow::Result<ExitCode> {
+    with_temp_topic(client, &args.bed, async |topic: TopicName, _: u32| {
         let notice = || Some(format!("writing {} MB, then reading it {} times", args.megabytes, 6 * args.rounds));
-        let results = with_wait_notice(notice, measure(&client, &topic, &args)).await?;
+        let results = with_wait_notice(notice, measure(client, &topic, &args)).await?;
 
         context.output.print_value(&results, || {
             let rows = results.iter().map(|result| {
@@ -115,10 +114,7 @@ pub(crate) async fn run(context: CommandContext, args: GroupArgs) -> anyhow::Res
         })?;
         Ok(ExitCode::SUCCESS)
     })
-    .await;
-
-    client.disconnect().await;
-    result
+    .await
 }
 
 async fn measure(client: &Client, topic: &TopicName, args: &GroupArgs) -> anyhow::Result<Vec<MethodResult>> {

@@ -76,9 +76,8 @@ impl Handler<Work> for Countdown {
     }
 }
 
-pub(crate) async fn run(context: CommandContext, args: HandlersArgs) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
-    let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, _| {
+pub(crate) async fn run(context: &CommandContext, client: &Client, args: HandlersArgs) -> anyhow::Result<ExitCode> {
+    with_temp_topic(client, &args.bed, async |topic: TopicName, _| {
         client.admin().ensure_queue(NewQueue::new(QUEUE, [topic.clone()])).await.map_err(error_with_advice)?;
         let record = Record::new(topic.clone(), vec![b'x'; args.bed.size]);
 
@@ -86,8 +85,8 @@ pub(crate) async fn run(context: CommandContext, args: HandlersArgs) -> anyhow::
         for round in 1..=args.rounds {
             context.print_hint(|| format!("round {round} of {}", args.rounds));
             for ((kind, _), time) in KINDS.into_iter().zip(&mut times) {
-                produce_record_copies(&client, &record, args.jobs as u64).await?;
-                *time += LocalSet::new().run_until(drain(&context, &args, &topic, kind)).await?;
+                produce_record_copies(client, &record, args.jobs as u64).await?;
+                *time += LocalSet::new().run_until(drain(context, &args, &topic, kind)).await?;
             }
         }
 
@@ -102,10 +101,7 @@ pub(crate) async fn run(context: CommandContext, args: HandlersArgs) -> anyhow::
         }
         Ok(ExitCode::SUCCESS)
     })
-    .await;
-
-    client.disconnect().await;
-    result
+    .await
 }
 
 /// Returns the time in which one kind of handler gets through the jobs of a turn.

@@ -211,18 +211,18 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
     }
 
     match command {
-        Command::Produce(args) => run_produce(context, args).await,
-        Command::Consume(args) => consume::run(context, args).await,
-        Command::Group(args) => group::run(context, args).await,
-        Command::Handlers(args) => handlers::run(context, args).await,
+        Command::Produce(args) => context.run(run_produce, args).await,
+        Command::Consume(args) => context.run(consume::run, args).await,
+        Command::Group(args) => context.run(group::run, args).await,
+        Command::Handlers(args) => context.run(handlers::run, args).await,
         Command::Work(args) => work::run(context, args).await,
         Command::Queues(args) => queues::run(context, args).await,
-        Command::Moves(args) => moves::run(context, args).await,
-        Command::Compaction(args) => compaction::run(context, args).await,
+        Command::Moves(args) => context.run(moves::run, args).await,
+        Command::Compaction(args) => context.run(compaction::run, args).await,
         Command::Acls(args) => acls::run(context, args).await,
         Command::Routing(args) => routing::run(context, args).await,
-        Command::Quotas(args) => quotas::run(context, args).await,
-        Command::Latency(args) => consume::run_latency(context, args).await,
+        Command::Quotas(args) => context.run(quotas::run, args).await,
+        Command::Latency(args) => context.run(consume::run_latency, args).await,
     }
 }
 
@@ -307,18 +307,17 @@ struct Baseline {
     binary_mb: Option<f64>,
 }
 
-async fn run_produce(context: CommandContext, args: ProduceArgs) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
+async fn run_produce(context: &CommandContext, client: &Client, args: ProduceArgs) -> anyhow::Result<ExitCode> {
     let peer_results = args.beside.as_deref().map(read_peer_results).transpose()?.unwrap_or_default();
     anyhow::ensure!(
         !args.costs || costs::Sample::read(&context.find_cluster()?).is_some(),
         "--costs cannot read the nodes' counters in /proc; run it on Linux against a running `highwater dev`"
     );
-    let disk = args.bed.probe_disk(&context)?;
+    let disk = args.bed.probe_disk(context)?;
     let idle_rss_mb = ResourceUsage::sample(&context.find_cluster()?).map(|usage| usage.node_rss_mb);
     let baseline = Baseline { disk, idle_rss_mb, binary_mb: usage::executable_size_mb() };
 
-    let result = with_temp_topic(&client, &args.bed, async |topic: TopicName, replicas: u32| {
+    with_temp_topic(client, &args.bed, async |topic: TopicName, replicas: u32| {
         let mut results = Vec::new();
         for (run, &requested) in (1..).zip(&args.inflight) {
             context.print_hint(|| {
@@ -326,20 +325,17 @@ async fn run_produce(context: CommandContext, args: ProduceArgs) -> anyhow::Resu
                 let records = output::pluralize(args.effective_inflight(requested) as u64, "record");
                 format!("run {run} of {runs}: {records} in flight for {} s", args.warm + args.seconds)
             });
-            let figures = measure_run(&context, &args, &client, (&topic, replicas), requested, &baseline).await?;
+            let figures = measure_run(context, &args, client, (&topic, replicas), requested, &baseline).await?;
             if context.output == output::OutputFormat::Json {
                 output::print_line(serde_json::to_string(&figures)?)?;
             }
             results.push(figures);
         }
 
-        print_results(&context, &args, &results, &peer_results, &baseline)?;
+        print_results(context, &args, &results, &peer_results, &baseline)?;
         Ok(report_failures(&results))
     })
-    .await;
-
-    client.disconnect().await;
-    result
+    .await
 }
 
 /// Measures one run, with a fixed number of records in flight for a fixed time.

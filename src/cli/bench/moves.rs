@@ -62,11 +62,7 @@ struct Benchmark<'a> {
 }
 
 /// Runs the benchmark, and deletes its topics whatever the result. A missed target is a result, not an error.
-pub(super) async fn run(context: CommandContext, args: MovesArgs) -> anyhow::Result<ExitCode> {
-    context.with_connection(async |client| run_with_topics(&context, &args, client).await).await
-}
-
-async fn run_with_topics(context: &CommandContext, args: &MovesArgs, client: &Client) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext, client: &Client, args: MovesArgs) -> anyhow::Result<ExitCode> {
     let members = client.admin().moves().await.map_err(error_with_advice)?.nodes;
     let nodes: Vec<_> = members.iter().filter(|it| it.membership == Membership::Active).map(|it| it.node).collect();
     let Some((&destination, sources)) = nodes.split_last().filter(|(_, sources)| !sources.is_empty()) else {
@@ -87,8 +83,8 @@ async fn run_with_topics(context: &CommandContext, args: &MovesArgs, client: &Cl
     with_temp_topics(client, &[&moved_setup, &written_setup], async |topics: Vec<(TopicName, u32)>| {
         let [moved, written] = [0, 1].map(|index: usize| topics[index].0.clone());
         let admin = client.admin();
-        Box::pin(Benchmark { context, args, client, admin, moved, written, sources, destination }.measure(directory))
-            .await
+        let benchmark = Benchmark { context, args: &args, client, admin, moved, written, sources, destination };
+        Box::pin(benchmark.measure(directory)).await
     })
     .await
 }

@@ -46,24 +46,22 @@ impl QuotasArgs {
 
 /// Runs the benchmark, and removes its topic and its quota whatever the result. A missed target is a result, not an
 /// error.
-pub(super) async fn run(context: CommandContext, args: QuotasArgs) -> anyhow::Result<ExitCode> {
-    let client = context.connect().await?;
+pub(super) async fn run(context: &CommandContext, client: &Client, args: QuotasArgs) -> anyhow::Result<ExitCode> {
     let admin = client.admin();
     let noisy_id = format!("bench-noisy-{:016x}", highwater_raft::env::Env::real().random_u64());
     let entity = QuotaEntity { user: None, client_id: Some(EntityName::Named(noisy_id.clone())) };
 
     let setup = SetupArgs { partitions: 1, replicas: 0, size: RECORD_BYTES, probe_dir: None };
-    let result = Box::pin(with_temp_topic(&client, &setup, async |topic: TopicName, _| {
+    let result = Box::pin(with_temp_topic(client, &setup, async |topic: TopicName, _| {
         admin
             .set_quota(entity.clone(), QuotaKind::ProduceBytes, Some(args.quota()))
             .await
             .map_err(error_with_advice)?;
-        measure(&context, &args, &client, &topic, &noisy_id).await
+        measure(context, &args, client, &topic, &noisy_id).await
     }));
     let result = result.await;
 
     let removed = admin.set_quota(entity, QuotaKind::ProduceBytes, None).await.map_err(error_with_advice);
-    client.disconnect().await;
     result.and_then(|code| removed.map(|()| code))
 }
 

@@ -88,9 +88,9 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::FinalizeUpgrade => return upgrade::finalize(context).await,
         Command::Export => return export::export(&context).await,
         Command::Apply(args) => return export::apply(&context, args).await,
-        Command::Moves(args) => return moves::run(context, args).await,
+        Command::Moves(args) => return context.run(moves::run, args).await,
         Command::Throttle { rate } => return storage::throttle(context, rate).await,
-        Command::Scrub(args) => return scrub::run(context, args).await,
+        Command::Scrub(args) => return context.run(scrub::run, args).await,
         Command::Drain { node, undo, dry_run, no_wait } => {
             let change = if undo { ClusterChange::Activate } else { ClusterChange::Drain };
             (change(NodeId(node)), ChangeOptions { dry_run, no_wait, throttle: None })

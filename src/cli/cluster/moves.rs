@@ -6,7 +6,7 @@ use crate::{
     output::{self, Row, pluralize},
     signals::ShutdownSignals,
 };
-use highwater_client::{Admin, ReplicaMove};
+use highwater_client::{Client, ReplicaMove};
 pub(crate) use highwater_protocol::types::display::format_bytes;
 use highwater_protocol::types::{NodeId, TopicName, units::Quantity};
 use serde::Serialize;
@@ -89,11 +89,8 @@ impl MoveRow {
     }
 }
 
-pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
-    context.with_connection(async |client| execute(&context, &client.admin(), args).await).await
-}
-
-async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext, client: &Client, args: Args) -> anyhow::Result<ExitCode> {
+    let admin = client.admin();
     let is_change = args.cancel || args.throttle.is_some();
     let list = async || {
         let list = match &args.topic {

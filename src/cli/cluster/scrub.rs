@@ -10,7 +10,7 @@ use crate::{
     output::{self, Row, pluralize},
     signals::ShutdownSignals,
 };
-use highwater_client::{Admin, NodeScrub, ScrubState, TaskProgress};
+use highwater_client::{Client, NodeScrub, ScrubState, TaskProgress};
 use highwater_protocol::{construct, types::NodeId};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -82,11 +82,8 @@ struct Summary {
     damage: Vec<DamageRow>,
 }
 
-pub(super) async fn run(context: CommandContext, args: Args) -> anyhow::Result<ExitCode> {
-    context.with_connection(async |client| execute(&context, &client.admin(), args).await).await
-}
-
-async fn execute(context: &CommandContext, admin: &Admin, args: Args) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext, client: &Client, args: Args) -> anyhow::Result<ExitCode> {
+    let admin = client.admin();
     let nodes: Vec<_> = args.nodes.iter().copied().map(NodeId).collect();
     let scrubs = if args.no_wait {
         await_response(admin.start_scrub(&nodes, args.rate)).await

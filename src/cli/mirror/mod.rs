@@ -9,7 +9,7 @@ use super::{
     error_with_advice,
     output::{self, format_table, pluralize},
 };
-use highwater_client::{Admin, MirrorConfig, MirrorPlan, MirrorStatus, Promotion, PromotionMode};
+use highwater_client::{Admin, Client, MirrorConfig, MirrorPlan, MirrorStatus, Promotion, PromotionMode};
 use highwater_protocol::{construct, types::TopicName};
 use serde::Serialize;
 use std::process::ExitCode;
@@ -157,11 +157,8 @@ impl AlterArgs {
     }
 }
 
-pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Result<ExitCode> {
-    context.with_connection(async |client| execute(&context, &client.admin(), command).await).await
-}
-
-async fn execute(context: &CommandContext, admin: &Admin, command: Command) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(context: &CommandContext, client: &Client, command: Command) -> anyhow::Result<ExitCode> {
+    let admin = &client.admin();
     let (name, action, result) = match command {
         Command::Check { name, config } => {
             let plan = await_response(admin.check_mirror(&name, config.into())).await.map_err(error_with_advice)?;

@@ -148,7 +148,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         }
         Command::Remove { entity } => change(&context, entity.entity()?, None).await,
         Command::List => {
-            let limits = context.with_client(async |client| list(&client.admin()).await).await?;
+            let limits = context.with_admin(list).await?;
             rows::print(&context, &limits, "no quotas; set one with `highwater quota set`")
         }
     }
@@ -187,9 +187,9 @@ async fn change(
     entity: Entity,
     limits: Option<Vec<(QuotaKind, Option<u64>)>>,
 ) -> anyhow::Result<()> {
-    let changed = context.with_client(async |client| {
+    let changed = context.with_admin(async |admin| {
         // Read first: the new quota may apply to this client, and another node may not have it yet.
-        let mut listed = list(&client.admin()).await?;
+        let mut listed = list(admin).await?;
         listed.retain(|it| it.entity == entity);
         let limits = limits.unwrap_or_else(|| listed.iter().map(|it| (it.kind, None)).collect());
 
@@ -198,7 +198,7 @@ async fn change(
             Entity::TopicPrefix(prefix) => SecurityChange::SetPrefixQuota { prefix, kind, limit },
         });
         if !limits.is_empty() {
-            client.admin().alter_security(changes.collect()).await.map_err(error_with_advice)?;
+            admin.alter_security(changes.collect()).await.map_err(error_with_advice)?;
         }
         Ok((listed, limits))
     });

@@ -1,6 +1,6 @@
 //! `highwater user key`: manages the access keys of RocketMQ's clients.
 
-use super::{list_users, with_admin};
+use super::list_users;
 use crate::{CommandContext, error_with_advice, login::read_file_or_stdin, output::Row};
 use anyhow::{Context as _, ensure};
 use highwater_client::AccessKeyInfo;
@@ -77,7 +77,7 @@ pub(super) async fn run(context: &CommandContext, command: Command) -> anyhow::R
             import(context, key, &id, &secret).await
         }
         Command::List { name } => {
-            let mut keys = with_admin(context, list_users).await?.access_keys;
+            let mut keys = context.with_admin(list_users).await?.access_keys;
             keys.retain(|key| name.as_ref().is_none_or(|name| key.user == *name));
             let rows: Vec<_> = keys.into_iter().map(KeyRow::from).collect();
             context.output.print_rows(&rows, "no access keys; create one with `highwater user key create NAME`")
@@ -105,11 +105,11 @@ async fn import(context: &CommandContext, key: KeyArgs, id: &AccessKeyId, secret
 }
 
 async fn revoke(context: &CommandContext, id: &AccessKeyId) -> anyhow::Result<()> {
-    with_admin(context, async |admin| {
+    let change = context.with_admin(async |admin| {
         let exists = list_users(admin).await?.access_keys.iter().any(|key| key.id == *id);
         ensure!(exists, "no access key has this id; see `highwater user key list`");
         admin.revoke_access_key(id).await.map_err(error_with_advice)
-    })
-    .await?;
+    });
+    change.await?;
     context.output.print_value(&json!({ "id": id.as_str() }), || format!("revoked access key {id}"))
 }

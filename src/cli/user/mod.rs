@@ -150,7 +150,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::Create(args) => create(&context, args).await,
         Command::Password(args) => change_password(&context, args).await,
         Command::List => {
-            let list = with_admin(&context, list_users).await?;
+            let list = context.with_admin(list_users).await?;
             context.output.print_rows(&user_rows(&list), "no users; create one with `highwater user create NAME`")
         }
         Command::Delete(UserArg { name }) => delete(&context, &name).await,
@@ -160,7 +160,7 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
             create_token(&context, &name, expires_in, &description.unwrap_or_default()).await
         }
         Command::Token(TokenCommand::List { name }) => {
-            let mut tokens = with_admin(&context, list_users).await?.tokens;
+            let mut tokens = context.with_admin(list_users).await?.tokens;
             tokens.retain(|token| name.as_ref().is_none_or(|name| token.user == *name));
             let rows: Vec<_> = tokens.into_iter().map(TokenRow::from).collect();
             context.output.print_rows(&rows, "no tokens; create one with `highwater user token create NAME`")
@@ -168,13 +168,6 @@ pub(super) async fn run(context: CommandContext, command: Command) -> anyhow::Re
         Command::Token(TokenCommand::Revoke { id }) => revoke_token(&context, id.parse()?).await,
         Command::Key(command) => key::run(&context, command).await,
     }
-}
-
-async fn with_admin<T>(
-    context: &CommandContext,
-    requests: impl AsyncFnOnce(&Admin) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    context.with_client(async |client| requests(&client.admin()).await).await
 }
 
 async fn list_users(admin: &Admin) -> anyhow::Result<UserList> {
@@ -199,14 +192,14 @@ async fn create(context: &CommandContext, args: PasswordArgs) -> anyhow::Result<
     let password = new_password(context, &args)?;
     let name = &args.name;
     let quoted = shell_quote(name.as_str());
-    with_admin(context, async |admin| {
+    let change = context.with_admin(async |admin| {
         let user = find_user(admin, name).await?.unwrap_or_default();
         let is_new = user.mechanisms.is_empty();
         ensure!(is_new, "user {name} exists; change its password with `highwater user password {quoted}`");
         ensure!(!user.disabled, "user {name} is disabled; run `highwater user enable {quoted}` first");
         admin.set_password(name, &password).await.map_err(error_with_advice)
-    })
-    .await?;
+    });
+    change.await?;
 
     context.output.print_value(&json!({ "user": name.as_str() }), || format!("created user {name}"))?;
     context.print_hint(|| format!("give it rights with `highwater acl add {quoted}`"));
@@ -216,21 +209,21 @@ async fn create(context: &CommandContext, args: PasswordArgs) -> anyhow::Result<
 async fn change_password(context: &CommandContext, args: PasswordArgs) -> anyhow::Result<()> {
     let password = new_password(context, &args)?;
     let name = &args.name;
-    with_admin(context, async |admin| {
+    let change = context.with_admin(async |admin| {
         existing_user(admin, name).await?;
         admin.set_password(name, &password).await.map_err(error_with_advice)
-    })
-    .await?;
+    });
+    change.await?;
     context.output.print_value(&json!({ "user": name.as_str() }), || format!("changed the password of {name}"))
 }
 
 async fn delete(context: &CommandContext, name: &UserName) -> anyhow::Result<()> {
-    let user = with_admin(context, async |admin| {
+    let change = context.with_admin(async |admin| {
         let user = existing_user(admin, name).await?;
         admin.delete_user(name).await.map_err(error_with_advice)?;
         Ok(user)
-    })
-    .await?;
+    });
+    let user = change.await?;
 
     let text = || match (pluralize(user.tokens, "token"), user.access_keys) {
         (tokens, 0) => format!("deleted user {name} and {tokens}"),
@@ -272,11 +265,11 @@ async fn create_token(
 }
 
 async fn revoke_token(context: &CommandContext, id: TokenId) -> anyhow::Result<()> {
-    with_admin(context, async |admin| {
+    let change = context.with_admin(async |admin| {
         let exists = list_users(admin).await?.tokens.iter().any(|token| token.id == id);
         ensure!(exists, "token {id} does not exist; see `highwater user token list`");
         admin.revoke_token(id).await.map_err(error_with_advice)
-    })
-    .await?;
+    });
+    change.await?;
     context.output.print_value(&json!({ "id": id.to_string() }), || format!("revoked token {id}"))
 }

@@ -98,7 +98,12 @@ impl Order {
 }
 
 #[derive(Serialize)]
-struct ClientRow {
+struct ClientRow(#[serde(with = "ClientFields")] ClientUsage);
+
+/// The names and the order of the fields in JSON, which differ from those on the wire.
+#[derive(Serialize)]
+#[serde(remote = "ClientUsage")]
+struct ClientFields {
     user: String,
     client_id: String,
     host: String,
@@ -110,24 +115,6 @@ struct ClientRow {
     fetch_bytes_per_s: u64,
     requests_per_s: u64,
     throttled_percent: u64,
-}
-
-impl From<ClientUsage> for ClientRow {
-    fn from(client: ClientUsage) -> Self {
-        Self {
-            user: client.user,
-            client_id: client.client_id,
-            host: client.host,
-            protocol: client.protocol,
-            node: client.node,
-            connections: client.connections,
-            connected_s: client.connected_s,
-            produce_bytes_per_s: client.produce_bytes_per_s,
-            fetch_bytes_per_s: client.fetch_bytes_per_s,
-            requests_per_s: client.requests_per_s,
-            throttled_percent: client.throttled_percent,
-        }
-    }
 }
 
 impl Row for ClientRow {
@@ -146,18 +133,19 @@ impl Row for ClientRow {
     ];
 
     fn cells(&self) -> Vec<String> {
+        let Self(client) = self;
         vec![
-            self.user.clone(),
-            self.client_id.clone(),
-            self.host.clone(),
-            self.protocol.clone(),
-            self.node.to_string(),
-            format_count(self.connections),
-            format_duration(self.connected_s.saturating_mul(1_000)),
-            format_bytes(self.produce_bytes_per_s),
-            format_bytes(self.fetch_bytes_per_s),
-            format_count(self.requests_per_s),
-            format!("{}%", self.throttled_percent),
+            client.user.clone(),
+            client.client_id.clone(),
+            client.host.clone(),
+            client.protocol.clone(),
+            client.node.to_string(),
+            format_count(client.connections),
+            format_duration(client.connected_s.saturating_mul(1_000)),
+            format_bytes(client.produce_bytes_per_s),
+            format_bytes(client.fetch_bytes_per_s),
+            format_count(client.requests_per_s),
+            format!("{}%", client.throttled_percent),
         ]
     }
 }
@@ -201,7 +189,7 @@ async fn list(
         context.request(async |admin| admin.clients(of_user.as_deref(), client_id.as_deref()).await).await?;
 
     listing.clients.sort_by_key(|client| Reverse((sort.key(client), client.requests_per_s)));
-    let rows: Vec<_> = listing.clients.into_iter().take(limit.unwrap_or(usize::MAX)).map(ClientRow::from).collect();
+    let rows: Vec<_> = listing.clients.into_iter().take(limit.unwrap_or(usize::MAX)).map(ClientRow).collect();
     context.output.print_rows(&rows, "no such client is connected")?;
 
     for (node, error) in &listing.failed_nodes {

@@ -11,13 +11,13 @@ use jiff::Timestamp;
 
 /// Parses a position. Meant for arguments that allow a leading hyphen, so that `-1` gets this parser's error message.
 pub(super) fn parse_position(text: &str) -> Result<Position, Expected> {
-    units::parse_position(text, now_ms())
+    units::parse_position(text, now_ms().cast_signed())
 }
 
 /// Parses a time into milliseconds since 1970, and rejects one in the past.
 pub(super) fn parse_future_time(text: &str) -> Result<u64, String> {
     let at = units::parse_time_ms(text).map_err(|error| error.to_string())?;
-    if at < now_ms() {
+    if at < now_ms().cast_signed() {
         return Err(format!(
             "{} is in the past; omit --at to deliver immediately",
             format_position(Position::Time(at))
@@ -44,11 +44,13 @@ pub(super) fn format_time(ms: u64) -> String {
 /// Returns a warning if the position is a future time, for which there are no records yet.
 pub(super) fn future_time_warning(position: Position) -> Option<String> {
     let Position::Time(ms) = position else { return None };
-    (ms > now_ms()).then(|| format!("{} is in the future; using the end of the log", format_position(position)))
+    (ms > now_ms().cast_signed())
+        .then(|| format!("{} is in the future; using the end of the log", format_position(position)))
 }
 
-pub(super) fn now_ms() -> i64 {
-    i64::try_from(Env::real().now_ms()).unwrap_or(i64::MAX)
+/// Returns the wall-clock time, in milliseconds since 1970.
+pub(super) fn now_ms() -> u64 {
+    Env::real().now_ms()
 }
 
 #[cfg(test)]

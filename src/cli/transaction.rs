@@ -45,7 +45,7 @@ impl From<&TransactionDescription> for TransactionRow {
             state: transaction.state.to_string(),
             producer: transaction.producer.0,
             epoch: transaction.epoch,
-            age_ms: started_ms.map(|started_ms| time::now_ms().unsigned_abs().saturating_sub(started_ms)),
+            age_ms: started_ms.map(|started_ms| time::now_ms().saturating_sub(started_ms)),
             timeout_ms: transaction.timeout_ms,
         }
     }

@@ -172,7 +172,7 @@ impl QueueRow {
 
 /// Returns the age of a record with this timestamp, in milliseconds; 0 if its producer's clock is ahead.
 fn age_ms(timestamp: i64) -> u64 {
-    time::now_ms().saturating_sub(timestamp).max(0).unsigned_abs()
+    time::now_ms().cast_signed().saturating_sub(timestamp).max(0).unsigned_abs()
 }
 
 /// Prints the state of the queue `group` in each partition of the topics of `queues`.

@@ -16,6 +16,7 @@ use super::{
 };
 use anyhow::Context as _;
 use bytes::Bytes;
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use futures_util::FutureExt as _;
 use highwater_client::{Acked, ProduceError, Producer, Record, SendError, producer::Receipt};
 use highwater_protocol::{
@@ -34,6 +35,9 @@ use std::{
     process::ExitCode,
     time::Duration,
 };
+
+/// Values of `--compression`.
+const CODECS: [&str; 3] = ["none", "lz4", "zstd"];
 
 /// Arguments of `produce`: the input, and how it is sent.
 #[derive(Clone, clap::Args)]
@@ -83,8 +87,8 @@ pub(super) struct Args {
     #[arg(long, value_enum, default_value_t = Ack::Quorum)]
     ack: Ack,
     /// Compression codec for batches [default: the topic's setting, else none]
-    #[arg(long, value_enum)]
-    compression: Option<Codec>,
+    #[arg(long, value_parser = PossibleValuesParser::new(CODECS).try_map(|name| name.parse::<Compression>()))]
+    compression: Option<Compression>,
     /// How long a batch waits for more records, in milliseconds
     #[arg(long, default_value_t = 5, value_name = "MS", value_parser = |text: &str| Quantity::Duration.parse(text))]
     linger_ms: u64,
@@ -112,30 +116,12 @@ impl Ack {
     }
 }
 
-/// Values of `--compression`.
-#[derive(Clone, Copy, clap::ValueEnum)]
-pub(super) enum Codec {
-    None,
-    Lz4,
-    Zstd,
-}
-
 impl From<Ack> for AckLevel {
     fn from(ack: Ack) -> Self {
         match ack {
             Ack::Quorum => Self::Quorum,
             Ack::Leader => Self::Leader,
             Ack::None => Self::None,
-        }
-    }
-}
-
-impl From<Codec> for Compression {
-    fn from(codec: Codec) -> Self {
-        match codec {
-            Codec::None => Self::None,
-            Codec::Lz4 => Self::Lz4,
-            Codec::Zstd => Self::Zstd,
         }
     }
 }
@@ -174,7 +160,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
     }
 
     let target_topic = args.topic.clone();
-    args.at = args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().cast_unsigned().saturating_add(delay)));
+    args.at = args.at.or_else(|| args.delay.map(|delay| super::time::now_ms().saturating_add(delay)));
     if let Some(at) = args.at {
         args.topic = super::await_response(client.admin().ensure_schedule(&target_topic))
             .await
@@ -191,7 +177,7 @@ pub(super) async fn run(context: CommandContext, mut args: Args) -> anyhow::Resu
 
     let mut producer = client.producer().ack(args.ack.into()).linger(Duration::from_millis(args.linger_ms));
     if let Some(codec) = args.compression {
-        producer = producer.compression(codec.into());
+        producer = producer.compression(codec);
     }
     let producer = producer.build();
 
@@ -516,7 +502,7 @@ fn apply_options(args: &Args, mut record: Record) -> Record {
         record = record.priority(priority);
     }
     if let Some(ttl) = args.ttl {
-        let deliver_at = super::time::now_ms().cast_unsigned().max(args.at.unwrap_or(0));
+        let deliver_at = super::time::now_ms().max(args.at.unwrap_or(0));
         record = record.expires_at(deliver_at.saturating_add(ttl));
     }
     record

@@ -7,7 +7,7 @@ use crate::{
     time,
 };
 use highwater_client::{Admin, AdminError, Code, DeletedTopic, RaftGroupState, TopicMetadata};
-use highwater_protocol::types::{Position, QueueMode, TopicId, TopicName, settings::TopicSettings as _};
+use highwater_protocol::types::{QueueMode, TopicId, TopicName, settings::TopicSettings as _};
 use serde::Serialize;
 use std::collections::BTreeSet;
 
@@ -59,7 +59,7 @@ impl Row for DeletedRow {
 }
 
 fn format_time(ms: u64) -> String {
-    time::format_position(Position::Time(i64::try_from(ms - ms % 1_000).unwrap_or(i64::MAX)))
+    time::format_time(ms - ms % 1_000)
 }
 
 pub(super) async fn list(context: &CommandContext, admin: &Admin) -> anyhow::Result<()> {

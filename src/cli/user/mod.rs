@@ -138,7 +138,7 @@ impl Row for TokenRow {
     fn cells(&self) -> Vec<String> {
         let expires = match self.expires_at_ms {
             None => "never".into(),
-            Some(ms) if ms <= time::now_ms().cast_unsigned() => "expired".into(),
+            Some(ms) if ms <= time::now_ms() => "expired".into(),
             Some(ms) => time::format_time(ms),
         };
         vec![self.id.clone(), self.user.clone(), expires, self.description.clone()]

@@ -1,10 +1,10 @@
 //! Records that fall due at once or fail at once, compared with producing them.
 
 use super::{
-    fixture::{Fixture, QUEUE, now_ms, per_second},
+    fixture::{Fixture, QUEUE, per_second},
     report::{Comparison, Target, median},
 };
-use crate::{error_with_advice, output};
+use crate::{error_with_advice, output, time::now_ms};
 use highwater_client::{Failure, Job};
 use highwater_protocol::{
     clock,

@@ -239,8 +239,3 @@ pub(super) fn per_second(count: u64, time: Duration) -> f64 {
 pub(super) fn to_millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
-
-/// Returns the wall-clock time, in milliseconds since 1970.
-pub(super) fn now_ms() -> u64 {
-    crate::time::now_ms().cast_unsigned()
-}

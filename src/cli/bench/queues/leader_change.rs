@@ -1,10 +1,10 @@
 //! The time from a leader change to the first delivery, in partitions with a large schedule or a long history.
 
 use super::{
-    fixture::{Fixture, STALL_TIMEOUT, next_jobs, now_ms, to_millis, wait_for_count},
+    fixture::{Fixture, STALL_TIMEOUT, next_jobs, to_millis, wait_for_count},
     report::{Comparison, Samples, Target},
 };
-use crate::{bench::usage::NodeUsage, error_with_advice, output};
+use crate::{bench::usage::NodeUsage, error_with_advice, output, time::now_ms};
 use anyhow::Context as _;
 use highwater_client::{Code, Failure, Job, Producer};
 use highwater_protocol::{

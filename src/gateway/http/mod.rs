@@ -28,7 +28,7 @@ use axum::{
     routing::{MethodRouter, get},
 };
 use highwater_broker::{
-    config::{Listener, TlsMode},
+    config::Listener,
     metrics,
     runtime::{Env, Phase, run_critical},
     security::auth::admission_policy,
@@ -65,20 +65,6 @@ impl Gateway {
 }
 
 impl Admin {
-    /// Listens without TLS and without logins until `shutdown` resolves. Nodes use [`Gateway::listen_http`].
-    pub async fn listen(
-        listener: &Listener,
-        node: Arc<dyn Health>,
-        env: &Env,
-        shutdown: impl Future<Output = ()> + Send + 'static,
-    ) -> Result<Self, ListenError> {
-        admission_policy(listener)?;
-        if listener.require_login || listener.tls_mode() == TlsMode::Required {
-            return Err(ListenError::ClientCertificatesUnsupported { bind: listener.bind });
-        }
-        Self::serve(listener, Tls::off(), Endpoints { node, access: None }, env, shutdown).await
-    }
-
     async fn serve(
         listener: &Listener,
         tls: Tls,
@@ -231,6 +217,13 @@ mod tests {
         }
     }
 
+    /// Listens on loopback, without TLS and without logins.
+    async fn listen(node: impl Health + 'static, shutdown: impl Future<Output = ()> + Send + 'static) -> Admin {
+        let listener = Listener::new(ListenerKind::Http, SocketAddr::from(([127, 0, 0, 1], 0)));
+        let endpoints = Endpoints { node: Arc::new(node), access: None };
+        Admin::serve(&listener, Tls::off(), endpoints, &Env::real(), shutdown).await.unwrap()
+    }
+
     /// Requests a page, and returns its status code and body.
     async fn get_page(node: StubHealth, path: &str) -> (String, String) {
         let (headers, body) = send_get(node, path, "").await;
@@ -243,9 +236,7 @@ mod tests {
         let shutdown = async {
             let _ = stopped.await;
         };
-        let bind = SocketAddr::from(([127, 0, 0, 1], 0));
-        let listener = Listener::new(ListenerKind::Http, bind);
-        let admin = Admin::listen(&listener, Arc::new(node), &Env::real(), shutdown).await.unwrap();
+        let admin = listen(node, shutdown).await;
 
         let mut stream = TcpStream::connect(admin.local_addr()).await.unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\n{extra_headers}connection: close\r\n\r\n");
@@ -290,9 +281,7 @@ mod tests {
 
     #[tokio::test]
     async fn http_listener_closes_oldest_idle_connections_at_its_connection_limit() {
-        let bind = SocketAddr::from(([127, 0, 0, 1], 0));
-        let listener = Listener::new(ListenerKind::Http, bind);
-        let admin = Admin::listen(&listener, Arc::new(HEALTHY), &Env::real(), std::future::pending()).await.unwrap();
+        let admin = listen(HEALTHY, std::future::pending()).await;
 
         let mut idle = Vec::new();
         for _ in 0..highwater_protocol::limits::HTTP_CONNECTIONS_MAX + 10 {
@@ -321,14 +310,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn http_listener_fails_to_start_when_configured_to_require_client_certificates() {
-        let bind = SocketAddr::from(([0, 0, 0, 0], 0));
-        let listener = Listener { client_certificates: true, ..Listener::new(ListenerKind::Http, bind) };
-        let result = Admin::listen(&listener, Arc::new(HEALTHY), &Env::real(), std::future::pending()).await;
-        assert_eq!(result.err(), Some(ListenError::ClientCertificatesUnsupported { bind }));
-    }
-
-    #[tokio::test]
     async fn health_endpoint_is_ok_only_when_node_is_live_and_ready() {
         let failing = |reason: &str| -> Result<(), String> { Err(reason.to_owned()) };
         for (live, ready, status, body) in [
@@ -350,5 +331,46 @@ mod tests {
     async fn failed_liveness_check_returns_503_with_reason() {
         let node = StubHealth { live: Err("storage failed".to_owned()), ready: Ok(()) };
         assert_eq!(get_page(node, "/health/live").await, ("503".to_owned(), "storage failed\n".to_owned()));
+    }
+
+    struct FixedHealth;
+
+    impl Health for FixedHealth {
+        fn liveness(&self) -> Result<(), String> {
+            Ok(())
+        }
+        fn readiness(&self) -> Result<(), String> {
+            Err("the controller is not known yet".into())
+        }
+        fn metrics(&self) -> String {
+            "highwater_up 1\n".into()
+        }
+    }
+
+    #[tokio::test]
+    async fn http_listener_serves_health_and_metrics() {
+        let (stop, stopped) = oneshot::channel::<()>();
+        let shutdown = async {
+            let _ = stopped.await;
+        };
+        let admin = listen(FixedHealth, shutdown).await;
+        let address = admin.local_addr();
+
+        let get = |path: &'static str| async move {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
+            stream.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            response
+        };
+
+        assert!(get("/health/live").await.starts_with("HTTP/1.1 200"));
+        let ready = get("/health/ready").await;
+        assert!(ready.starts_with("HTTP/1.1 503") && ready.ends_with("the controller is not known yet\n"), "{ready}");
+        let metrics = get("/metrics").await;
+        assert!(metrics.contains("text/plain; version=0.0.4") && metrics.ends_with("highwater_up 1\n"), "{metrics}");
+        assert!(get("/console").await.starts_with("HTTP/1.1 404"));
+        drop(stop);
     }
 }

@@ -2,7 +2,6 @@
 
 mod access;
 mod authorization;
-mod http;
 mod kafka;
 mod listener_tls;
 mod login;

@@ -103,7 +103,10 @@ async fn closed_by_lost_records(admin: Admin, args: &Args) -> anyhow::Error {
         else {
             continue;
         };
-        let is_closed = |partition: u32| topic.partitions.get(partition as usize).is_some_and(|it| it.leader.is_none());
+        let is_closed = |partition: u32| {
+            args.partition.is_none_or(|wanted| wanted == partition)
+                && topic.partitions.get(partition as usize).is_some_and(|it| it.leader.is_none())
+        };
         if let Some(lost) = report.damage.iter().find(|it| it.is_lost && it.topic.is_some() && is_closed(it.partition))
         {
             return anyhow::anyhow!(

@@ -102,14 +102,6 @@ pub enum ListenError {
     /// The listener's certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The config requires TLS or a login of an HTTP listener that was opened without a gateway, and so has neither.
-    #[error(
-        "client_certificates is not supported on http listeners, which have no TLS: {bind} would be unauthenticated"
-    )]
-    ClientCertificatesUnsupported {
-        /// The listener's address.
-        bind: SocketAddr,
-    },
     /// The address cannot be listened on.
     #[error("failed to listen on {bind}: {reason}")]
     Bind {
@@ -125,7 +117,6 @@ impl Advice for ListenError {
         match self {
             Self::Admission(error) => error.reaction(),
             Self::Tls(error) => error.reaction(),
-            Self::ClientCertificatesUnsupported { .. } => Reaction::Reject,
             Self::Bind { .. } => Reaction::Stop,
         }
     }
@@ -134,9 +125,6 @@ impl Advice for ListenError {
         match self {
             Self::Admission(error) => error.advice(),
             Self::Tls(error) => error.advice(),
-            Self::ClientCertificatesUnsupported { bind } => {
-                format!("bind to 127.0.0.1:{}, or set anonymous = true to allow unauthenticated clients", bind.port())
-            }
             Self::Bind { bind, .. } => {
                 format!("stop the process that is using port {}, or choose another address in the config", bind.port())
             }

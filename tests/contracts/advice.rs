@@ -354,7 +354,6 @@ fn listen_errors() -> Vec<ListenError> {
     vec![
         ListenError::Admission(AdmissionError::OpenToNetwork { bind }),
         ListenError::Tls(TlsError::Host { host: "a b".into() }),
-        ListenError::ClientCertificatesUnsupported { bind },
         ListenError::Bind { bind, reason: "Address already in use".into() },
     ]
 }

@@ -79,6 +79,7 @@ pub(crate) async fn upload_of_an_earlier_term_is_rejected_and_deleted(world: Wor
         wait_for("the transfer", async || world.client.admin().transfer_leader(&ORDERS, 0, node).await.ok()).await?;
     }
     sleep(secs(12)).await;
+    ensure!(world.storage(&ORDERS).await?[0].archived_end == Some(40));
     world.bucket.set_faults(StoreFaults::default());
 
     world.wait_until_evicted(&ORDERS).await?;

@@ -223,10 +223,15 @@ async fn read_chunk(log: &Group, start: u64, chunk: Chunk) -> Result<(Vec<TimedB
 }
 
 /// Returns batches as they were produced, and the offset up to which it has read.
-pub(super) async fn read_dirty(log: &Group, start: u64, bytes_max: usize) -> Result<(Vec<TimedBatch>, u64), ReadError> {
+async fn read_dirty(log: &Group, start: u64, bytes_max: usize) -> Result<(Vec<TimedBatch>, u64), ReadError> {
     let entries = log.read_applied(start, bytes_max).await?;
+    Ok((produced_batches(&entries, start)?, entries.last().map_or(0, |last| last.stamp.offset_end)))
+}
+
+/// Returns the batches that these entries have appended, as far as they end after `start`.
+pub(super) fn produced_batches(entries: &[Applied], start: u64) -> Result<Vec<TimedBatch>, ReadError> {
     let mut batches = Vec::new();
-    for applied in &entries {
+    for applied in entries {
         let appended_ms = stamp_ms(&applied.entry.payload).unwrap_or(0);
         let served = serve::read_batches(std::slice::from_ref(applied), start, u64::MAX, usize::MAX);
         for ServedBatch { prefix, rest, .. } in served.map_err(malformed)? {
@@ -234,7 +239,7 @@ pub(super) async fn read_dirty(log: &Group, start: u64, bytes_max: usize) -> Res
             batches.push(TimedBatch { batch, appended_ms, compacted_ms: None });
         }
     }
-    Ok((batches, entries.last().map_or(0, |last| last.stamp.offset_end)))
+    Ok(batches)
 }
 
 fn malformed(index: u64) -> ReadError {

@@ -5,17 +5,14 @@
 use super::{
     key_map::KeyMap,
     output::{Destination, Output},
-    read::read_dirty,
+    read::produced_batches,
     rewrite::{Rewriter, Source},
     round::{READ_BYTES, Round, RoundError},
 };
-use crate::{
-    partition::{Handle, machine::compaction::TimedBatch},
-    runtime::Env,
-};
+use crate::{partition::Handle, runtime::Env};
 use highwater_protocol::limits;
-use highwater_raft::log::Group;
-use std::ops::Range;
+use highwater_raft::log::{Applied, Group, ReadError};
+use std::{collections::VecDeque, ops::Range};
 
 /// The memory for keys, in bytes.
 const KEY_MAP_BYTES: usize = 64 << 20;
@@ -43,8 +40,9 @@ impl Handle {
         let keys = KeyMap::new(offsets.start, KeyMap::keys_within(KEY_MAP_BYTES), env.random_bytes());
         let mut rewriter = Rewriter::new(round, keys, limits::COMPACTION_CHUNK_BYTES);
 
+        let mut originals = Originals::new(&log);
         while !rewriter.is_pass_done() {
-            let Some(next) = step(&log, env, rewriter, Rewriter::map_keys).await else { return Ok(false) };
+            let Some(next) = originals.step(env, rewriter, Rewriter::map_keys).await else { return Ok(false) };
             rewriter = next;
         }
         if rewriter.end < compacted_end || !rewriter.rewind() {
@@ -52,8 +50,9 @@ impl Handle {
         }
 
         rewriter.end = offsets.end;
+        let mut originals = Originals::new(&log);
         while !rewriter.is_pass_done() {
-            let Some(next) = step(&log, env, rewriter, Rewriter::fill_chunk).await else { return Ok(false) };
+            let Some(next) = originals.step(env, rewriter, Rewriter::fill_chunk).await else { return Ok(false) };
             rewriter = next;
             if let Some(chunk) = rewriter.take_chunk(self.watermarks().log_start) {
                 output.push(chunk).await?;
@@ -63,23 +62,53 @@ impl Handle {
     }
 }
 
-/// Reads batches if none are left, and runs `work` on them. Returns `None` if the next one cannot be used.
-async fn step(log: &Group, env: &Env, mut rewriter: Rewriter, work: fn(&mut Rewriter)) -> Option<Rewriter> {
-    if rewriter.sources.is_empty() {
-        let (batches, _) = read_dirty(log, rewriter.position, READ_BYTES).await.ok()?;
-        let mut end = rewriter.position;
-        let is_usable = |timed: &TimedBatch| {
-            let continues = timed.offsets().start <= std::mem::replace(&mut end, timed.offsets().end);
-            continues && !timed.batch.is_gap_marker() && !timed.batch.header().is_transactional()
-        };
-        rewriter
-            .sources
-            .extend(batches.into_iter().take_while(is_usable).map(|timed| Source { timed, is_void: false }));
-        rewriter.sources.front()?;
+/// One pass over the stored entries. It goes by index, since the log serves no offsets that are compacted.
+struct Originals<'a> {
+    log: &'a Group,
+    next_index: u64,
+}
+
+impl<'a> Originals<'a> {
+    fn new(log: &'a Group) -> Self {
+        Self { log, next_index: log.purged().map_or(0, |purged| purged.index + 1) }
     }
-    let job = move || {
-        work(&mut rewriter);
-        rewriter
-    };
-    Some(env.compute(job).await)
+
+    /// Reads batches if none are left, and runs `work` on them. Returns `None` if one is missing or cannot be used.
+    async fn step(&mut self, env: &Env, mut rewriter: Rewriter, work: fn(&mut Rewriter)) -> Option<Rewriter> {
+        while rewriter.sources.is_empty() {
+            match self.log.read_range(self.next_index, u64::MAX, READ_BYTES).await {
+                Ok(entries) => {
+                    self.next_index = entries.last()?.entry.index + 1;
+                    rewriter.sources = to_sources(entries, rewriter.position..rewriter.end)?;
+                }
+                Err(ReadError::Damaged { end, .. }) if end > self.next_index => self.next_index = end,
+                Err(_) => return None,
+            }
+        }
+        let job = move || {
+            work(&mut rewriter);
+            rewriter
+        };
+        Some(env.compute(job).await)
+    }
+}
+
+/// Returns the batches among `wanted`, if they begin at its start and have neither gaps nor transactions.
+fn to_sources(mut entries: Vec<Applied>, mut wanted: Range<u64>) -> Option<VecDeque<Source>> {
+    entries.retain(|applied| applied.stamp.offset_end > applied.stamp.offset.max(wanted.start));
+    let mut sources = VecDeque::new();
+    for timed in produced_batches(&entries, wanted.start).ok()? {
+        if wanted.is_empty() {
+            break;
+        }
+        if timed.offsets().start > wanted.start
+            || timed.batch.is_gap_marker()
+            || timed.batch.header().is_transactional()
+        {
+            return None;
+        }
+        wanted.start = timed.offsets().end;
+        sources.push_back(Source { timed, is_void: false });
+    }
+    Some(sources)
 }

@@ -180,8 +180,10 @@ async fn damage_report(node: &Startup, log: &log::Group, Damage { entries, offse
 
     if let Some(handle) = node.manager.hosted_replica(log.id()).and_then(|hosted| hosted.handle) {
         let chunks = handle.inspect(move |machine| machine.offsets_in_chunks(entries)).await.unwrap_or_default();
-        if chunks.iter().any(|offsets| offsets.start >= log.start_offset()) {
-            report.notes.push("the repair first tries to compact these records again from their originals".into());
+        if !chunks.is_empty() {
+            report
+                .notes
+                .push("the repair first tries to compact these records again, if their originals are left".into());
         }
         report.offsets.extend(chunks.into_iter().map(|offsets| (offsets.start, offsets.end)));
         report.aborted_from = handle.transactions_lost_with(&offsets).await;

@@ -91,6 +91,9 @@ pub(crate) async fn slow_upload_is_not_taken_for_an_orphan(world: World) -> Resu
     sweep_often(&world).await;
     world.archive(0..40).await?;
     begin_slow_upload(&world, world.produce(40..60)).await?;
+    // A deleted object would be replaced from the packs later, so look just before the upload ends.
+    sleep(Duration::from_millis(8_500)).await;
+    ensure!(!world.bucket.objects(&format!("-{:020}-", 60)).is_empty(), "the object was deleted during its upload");
     world.wait_until_evicted(&ORDERS).await?;
     world.expect_no_orphans(&[ORDERS]).await?;
     world.expect(0..60).await

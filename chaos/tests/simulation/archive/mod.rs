@@ -288,15 +288,9 @@ fn every_injected_bug_is_detected() {
     use highwater_util::ArchiveBug::{self, *};
 
     let _alone = INJECTION.write();
+    let mut missed = Vec::new();
     for bug in ArchiveBug::ALL {
-        bug.set_injected(true);
-        if matches!(bug, RepairIgnoresBucket | DefaultsNotRestored | DescendantsIgnored | BucketNotCompared) {
-            let name = bug.name();
-            println!("{name}: {:.300}", operator::failures(0..100).next().expect(name));
-            bug.set_injected(false);
-            continue;
-        }
-        let result = run_on(3, 1, async |world| match bug {
+        let scenario = async |world| match bug {
             RepairIgnoresBucket | DefaultsNotRestored | DescendantsIgnored | BucketNotCompared => unreachable!(),
             EvictedBeforeUpload | UploadNotAwaited => {
                 faults::records_stay_on_disk_while_their_uploads_fail(world).await
@@ -310,8 +304,20 @@ fn every_injected_bug_is_detected() {
             UploadInFlightDeleted => faults::slow_upload_is_not_taken_for_an_orphan(world).await,
             DeletedBeforeManifest => restore::objects_stay_while_the_newest_manifest_lists_them(world).await,
             OriginalSwept => restore::restored_cluster_deletes_nothing_of_a_stopped_original(world).await,
-        });
+        };
+
+        bug.set_injected(true);
+        let failure =
+            if matches!(bug, RepairIgnoresBucket | DefaultsNotRestored | DescendantsIgnored | BucketNotCompared) {
+                operator::failures(0..100).next()
+            } else {
+                run_on(3, 1, scenario).err().map(|error| format!("{error:#}"))
+            };
         bug.set_injected(false);
-        println!("{}: {:.200}", bug.name(), format!("{:#}", result.expect_err(bug.name())));
+        match failure {
+            Some(failure) => println!("{}: {failure:.300}", bug.name()),
+            None => missed.push(bug.name()),
+        }
     }
+    assert!(missed.is_empty(), "not detected: {missed:?}");
 }

@@ -309,7 +309,13 @@ fn every_injected_bug_is_detected() {
         bug.set_injected(true);
         let failure =
             if matches!(bug, RepairIgnoresBucket | DefaultsNotRestored | DescendantsIgnored | BucketNotCompared) {
-                operator::failures(0..100).next()
+                (0..100).find_map(|seed| {
+                    bug.set_injected(true);
+                    let failure = operator::failures(seed..seed + 1).next()?;
+                    bug.set_injected(false);
+                    assert_eq!(operator::failures(seed..seed + 1).next(), None, "this seed fails without the bug too");
+                    Some(failure)
+                })
             } else {
                 run_on(3, 1, scenario).err().map(|error| format!("{error:#}"))
             };

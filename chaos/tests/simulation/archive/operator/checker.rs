@@ -16,12 +16,14 @@ pub(super) struct Checker {
     pub(super) archived: BTreeSet<u64>,
     /// The records that the operator has deleted, damaged or given up.
     pub(super) forfeited: BTreeSet<u64>,
+    pub(super) has_damaged_objects: bool,
     /// The records in each object and pack that has been read.
     contents: BTreeMap<String, Vec<u64>>,
 }
 
 impl Checker {
     pub(super) fn forfeit_object(&mut self, name: &str) {
+        self.has_damaged_objects = true;
         self.forfeited.extend(self.contents.remove(name).into_iter().flatten());
     }
 

@@ -145,8 +145,16 @@ impl Operator {
         }
         let mut given_up = self.site.log.split_off(&end);
         given_up.retain(|_, number| self.checker.archived.contains(number) && !self.checker.forfeited.contains(number));
+        // Adoption would replace the survivor's copy by a damaged object. The checker sees that the bucket keeps its own.
+        let keeps_both = self.checker.has_damaged_objects
+            && self.replicas > 1
+            && plan.groups.iter().flat_map(|group| &group.archived).any(|archived| {
+                let is_named =
+                    |offset: &u64| archived.offsets.is_some_and(|(first, end)| (first..end).contains(offset));
+                archived.problem.is_some() && given_up.keys().all(is_named)
+            });
         ensure!(
-            given_up.is_empty(),
+            given_up.is_empty() || keeps_both,
             "the bucket has {:?}, which this gives up: {:?}",
             given_up.keys(),
             plan.groups.last()
@@ -216,13 +224,19 @@ impl Operator {
         }
     }
 
-    /// Lets an original run for a while, perhaps with a client that was not told of the restore.
+    /// Lets an original run for a while, with a producer or a clean-up job that was not told of the restore.
     async fn boot_original(&mut self) -> Result<()> {
         let Some(index) = self.choose((0..self.originals.len()).collect()) else { return Ok(()) };
         self.configure(&self.originals[index].world);
         let original = &mut self.originals[index];
         original.world.start().await;
-        original.write(&mut self.checker, 2 * self.random.random_below(2)).await?;
+        if self.random.random_below(2) == 1 {
+            original.write(&mut self.checker, 2).await?;
+        } else if let Some((last, _)) = original.log.last_key_value() {
+            let is_only_there = |number: &&u64| !self.site.log.values().any(|own| own == *number);
+            self.checker.forfeited.extend(original.log.values().filter(is_only_there));
+            original.world.client.admin().delete_records(&ORDERS, 0, last + 1).await?;
+        }
         sleep(Duration::from_millis(self.object_age_ms) + TWO_SWEEPS).await;
         original.world.stop();
         Ok(())

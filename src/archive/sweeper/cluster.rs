@@ -2,7 +2,7 @@
 
 use super::{CONCURRENT_REQUESTS_MAX, Candidate, Sweeper};
 use crate::{
-    BucketError,
+    BucketError, COMMAND_TIMEOUT,
     comparison::is_kept,
     damage::Blocks,
     deletion::Contents,
@@ -14,7 +14,10 @@ use crate::{
     store::Listed,
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use highwater_broker::partition::machine::archive::Object;
+use highwater_broker::{
+    controller::machine::{Command, ForgetTopics, Metadata},
+    partition::machine::archive::Object,
+};
 use highwater_protocol::{
     limits::ARCHIVE_REPAIR_SINCE,
     types::{TopicId, TopicPartition},
@@ -25,6 +28,8 @@ use std::collections::BTreeSet;
 const PARTIAL_WRITE_AGE_MS: u64 = 3_600_000;
 /// Size of the objects that a sweep reads completely before it deletes packs. Of the others, it reads the index.
 const VERIFIED_BYTES_MAX: u64 = 256 << 20;
+/// The number of the latest deleted topics that are remembered even without objects, since an upload may arrive late.
+const RECENT_DELETIONS: usize = 32;
 
 impl Sweeper<'_> {
     /// Whether a pack may have the last copy of some records. Verifies each object that has replaced packs lately.
@@ -59,6 +64,18 @@ impl Sweeper<'_> {
             service.is_intact(partition, object, if bytes <= VERIFIED_BYTES_MAX { Blocks::All } else { Blocks::None })
         });
         Ok(!checks.buffer_unordered(CONCURRENT_REQUESTS_MAX).try_all(std::future::ready).await?)
+    }
+
+    /// Has the controller forget the topics that `metadata` lists as deleted, and that the bucket no longer has.
+    pub(super) async fn forget_swept_topics(&self, metadata: &Metadata, in_bucket: &BTreeSet<TopicId>) {
+        let older = metadata.archive.deleted.iter().rev().skip(RECENT_DELETIONS).copied();
+        let topics: BTreeSet<_> =
+            older.filter(|topic| !in_bucket.contains(topic) && !is_kept(metadata, *topic)).collect();
+        if !topics.is_empty() {
+            // The next sweep tries again.
+            let _ =
+                self.service.controller.execute(Command::ForgetTopics(ForgetTopics { topics }), COMMAND_TIMEOUT).await;
+        }
     }
 
     /// Adds candidates, and returns a problem if something has to stay.

@@ -131,6 +131,7 @@ impl Sweeper<'_> {
 
         let mut led = service.led_partitions();
         led.retain(|(handle, term)| bucket.agrees(handle.partition(), *term));
+        let before_listing = service.metadata();
         let listing = self.list(&owned, &led).await?;
         // A round's packs precede its manifest.
         let packs = match service.leads_controller() {
@@ -167,6 +168,10 @@ impl Sweeper<'_> {
         remembered.extend(catalog.topics()?.iter().map(|topic| topic.id));
         let metadata = service.metadata();
         self.seen.retain(|topic| remembered.contains(topic) || is_kept(&metadata, *topic));
+        if service.leads_controller() && catalog.unreadable.is_empty() {
+            remembered.extend(catalog.newest.keys().filter_map(|key| Some(key.partition()?.topic)));
+            self.forget_swept_topics(&before_listing, &remembered).await;
+        }
 
         let undeleted = self.delete(&owned, candidates, delay).await?;
         self.sample(led).await;

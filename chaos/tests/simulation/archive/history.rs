@@ -5,6 +5,7 @@ use super::*;
 tests! {
     1: lists_serve_readers_retention_and_restores,
     1: lost_list_is_rebuilt_and_a_lost_member_costs_only_its_records,
+    1: deleted_topics_are_forgotten_only_after_their_objects_are_gone,
 }
 
 /// Archives about 200 objects of two records, and returns the time between the two halves.
@@ -59,4 +60,24 @@ async fn lost_list_is_rebuilt_and_a_lost_member_costs_only_its_records(world: Wo
     world.bucket.set_object(&world.bucket.objects("/00000000000000000150-").pop_first().unwrap().0, None);
     ensure!(world.skip_lost_object().await? == (150..152));
     world.expect((0..150).chain(152..400)).await
+}
+
+async fn deleted_topics_are_forgotten_only_after_their_objects_are_gone(world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    world.bucket.set_faults(failing("delete", RECORDS));
+    let admin = world.client.admin();
+    let first = admin.describe_topic(&ORDERS).await?.id;
+    for _ in 0..40 {
+        admin.delete_topic(&ORDERS).await?;
+        world.create(tiered(ORDERS)).await?;
+    }
+    let deleted = || world.cluster.node(NodeId(1)).unwrap().controller().metadata().archive.deleted.clone();
+    sleep(2 * TWO_SWEEPS).await;
+    ensure!(deleted().contains(&first));
+
+    world.bucket.set_faults(StoreFaults::default());
+    world.restart(NodeId(1)).await;
+    world.expect_no_orphans(&[ORDERS]).await?;
+    wait_for("the oldest to be forgotten", async || (deleted().len() == 32).then_some(())).await?;
+    world.wait_until_healthy().await
 }

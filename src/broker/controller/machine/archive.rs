@@ -7,10 +7,13 @@ use highwater_protocol::{
     types::{TopicId, TopicName, tiering::REMOTE_STORAGE_ENABLE},
 };
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Number of the [`ForkArchive`] command in the log.
 pub const FORK_ARCHIVE: u8 = 62;
-/// The number of deleted topics that are remembered. Running nodes remember the others until their objects are gone.
+/// Number of the [`ForgetTopics`] command in the log.
+pub const FORGET_TOPICS: u8 = 64;
+/// The most deleted topics that are remembered. Running nodes remember the others until their objects are gone.
 const DELETED_MAX: usize = 4_096;
 
 /// A command that makes the cluster write below a new id, because the bucket holds another history below its current one.
@@ -22,6 +25,14 @@ pub struct ForkArchive {
     /// The new id, chosen at random.
     #[serde(rename = "t")]
     pub to: u64,
+}
+
+/// A command that removes deleted topics from the [`ArchiveRecord`], once the bucket has nothing of them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForgetTopics {
+    /// Their ids.
+    #[serde(rename = "t")]
+    pub topics: BTreeSet<TopicId>,
 }
 
 /// The cluster's record of its archive.
@@ -56,6 +67,13 @@ impl ControllerMachine {
     pub(super) fn fork_archive(&mut self, ForkArchive { from, to }: ForkArchive) -> Reply {
         if self.metadata.archive_id() == Some(from) {
             self.edit_metadata().archive.forks.push(to);
+        }
+        Reply::Recorded
+    }
+
+    pub(super) fn forget_topics(&mut self, ForgetTopics { topics }: &ForgetTopics) -> Reply {
+        if self.metadata.archive.deleted.iter().any(|topic| topics.contains(topic)) {
+            self.edit_metadata().archive.deleted.retain(|topic| !topics.contains(topic));
         }
         Reply::Recorded
     }

@@ -5,8 +5,9 @@
 //! the controller's Raft group.
 
 use super::{
-    ALTER_GROUP_SETTINGS, AlterGroupSettings, CHANGE_SECURITY, ChangeSecurity, EDIT_MIRROR, EditMirror, FORK_ARCHIVE,
-    ForkArchive, GRACE_PERIOD, GracePeriod, RECOVER, Recover, cluster_command::*, metadata::Addresses,
+    ALTER_GROUP_SETTINGS, AlterGroupSettings, CHANGE_SECURITY, ChangeSecurity, EDIT_MIRROR, EditMirror, FORGET_TOPICS,
+    FORK_ARCHIVE, ForgetTopics, ForkArchive, GRACE_PERIOD, GracePeriod, RECOVER, Recover, cluster_command::*,
+    metadata::Addresses,
 };
 use highwater_protocol::types::{NodeId, TopicId, TopicName, decode, encode};
 use highwater_raft::{DirectoryId, GroupId, ReplicaId, machine::Command as RawCommand};
@@ -238,6 +239,8 @@ pub enum Command {
     SetNodeRates(SetNodeRates),
     /// See [`ForkArchive`].
     ForkArchive(ForkArchive),
+    /// See [`ForgetTopics`].
+    ForgetTopics(ForgetTopics),
     /// See [`ChangeSecurity`].
     ChangeSecurity(ChangeSecurity),
     /// See [`AlterGroupSettings`].
@@ -277,6 +280,7 @@ impl Command {
             Self::SetNodeRack(command) => (SET_NODE_RACK, encode(command)),
             Self::SetNodeRates(command) => (SET_NODE_RATES, encode(command)),
             Self::ForkArchive(command) => (FORK_ARCHIVE, encode(command)),
+            Self::ForgetTopics(command) => (FORGET_TOPICS, encode(command)),
             Self::ChangeSecurity(command) => (CHANGE_SECURITY, encode(command)),
             Self::AlterGroupSettings(command) => (ALTER_GROUP_SETTINGS, encode(command)),
             Self::SetCatchUpRate(command) => (SET_CATCH_UP_RATE, encode(command)),
@@ -308,6 +312,7 @@ impl Command {
             SET_NODE_RATES => decode(&raw.body).map(Self::SetNodeRates),
             RECOVER => decode(&raw.body).map(Self::Recover),
             FORK_ARCHIVE => decode(&raw.body).map(Self::ForkArchive),
+            FORGET_TOPICS => decode(&raw.body).map(Self::ForgetTopics),
             CHANGE_SECURITY => decode(&raw.body).map(Self::ChangeSecurity),
             ALTER_GROUP_SETTINGS => decode(&raw.body).map(Self::AlterGroupSettings),
             SET_CATCH_UP_RATE => decode(&raw.body).map(Self::SetCatchUpRate),

@@ -45,7 +45,7 @@ mod tests;
 mod tiering;
 mod topics;
 
-pub use archive::{ArchiveRecord, FORK_ARCHIVE, ForkArchive};
+pub use archive::{ArchiveRecord, FORGET_TOPICS, FORK_ARCHIVE, ForgetTopics, ForkArchive};
 pub use checkpoint::CHECKPOINT_VERSION;
 pub use cluster_command::*;
 pub use command::*;
@@ -138,7 +138,7 @@ impl ControllerMachine {
     fn apply_command(&mut self, raw: &RawCommand) -> Result<Reply, Rejection> {
         // Below their feature level, commands are as unknown as they are to the replicas of older releases.
         let required_level = match raw.kind {
-            FORK_ARCHIVE => limits::ARCHIVE_REPAIR_SINCE,
+            FORK_ARCHIVE | FORGET_TOPICS => limits::ARCHIVE_REPAIR_SINCE,
             GRACE_PERIOD => limits::UNDELETE_SINCE,
             CHANGE_SECURITY => limits::SECURITY_SINCE,
             ALTER_GROUP_SETTINGS => limits::KAFKA_GROUPS_SINCE,
@@ -183,6 +183,7 @@ impl ControllerMachine {
                 self.edit_node(node, |node| (node.send_rate, node.receive_rate) = (send, receive))
             }
             Command::ForkArchive(command) => Ok(self.fork_archive(command)),
+            Command::ForgetTopics(command) => Ok(self.forget_topics(&command)),
             Command::ChangeSecurity(command) => self.change_security(command),
             Command::AlterGroupSettings(command) => Ok(self.alter_group_settings(command)),
             Command::SetCatchUpRate(SetCatchUpRate { rate }) => {

@@ -473,7 +473,7 @@ fn retries_and_dead_letters_of_a_group_are_tiered_like_their_originals() {
 
 #[test]
 fn archive_is_forked_once_per_id_and_remembers_deleted_tiered_topics() {
-    use crate::controller::machine::ForkArchive;
+    use crate::controller::machine::{ForgetTopics, ForkArchive};
     use highwater_raft::testing::golden;
 
     let mut machine = ControllerMachine::default();
@@ -492,4 +492,9 @@ fn archive_is_forked_once_per_id_and_remembers_deleted_tiered_topics() {
     assert!(machine.metadata().archive.deleted.iter().eq([&TopicId([1; 16])]));
     golden("machines/controller-fork-command.hex", &forks[0].encode().body);
     golden("machines/controller-fork-checkpoint-v2.hex", &machine.checkpoint());
+
+    let forget = Command::ForgetTopics(ForgetTopics { topics: [TopicId([1; 16])].into() });
+    golden("machines/controller-forget-command.hex", &forget.encode().body);
+    machine.execute(forget).unwrap();
+    assert!(machine.metadata().archive.deleted.is_empty());
 }

@@ -5,7 +5,7 @@
 use super::replay::for_each_entry;
 use crate::startup::Startup;
 use highwater_broker::{
-    partition::machine::{self, PartitionMachine, compaction::TimedBatch},
+    partition::machine::{self, PartitionMachine, Precondition, compaction::TimedBatch},
     replica::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX},
 };
 use highwater_protocol::batch::Header;
@@ -23,14 +23,15 @@ pub(super) struct Recovered {
     pub(super) offsets: Range<u64>,
     /// Whether the range had no further records.
     pub(super) is_complete: bool,
+    /// Whether the bucket did not respond.
+    pub(super) is_unavailable: bool,
 }
 
-/// The first intact proposals after a loss. Times have milliseconds, so lost entries may have had the same one.
+/// The intact batches after a loss, each identified by the time of its entry and its checksum.
 #[derive(Default)]
 struct Successors {
-    stamp_ms: Option<u64>,
-    /// The checksums of the batches with that time.
-    checksums: BTreeSet<u32>,
+    first: Option<(u64, u32)>,
+    all: BTreeSet<(u64, u32)>,
 }
 
 /// Returns what the bucket has of the `lost` entries, which follow `state`. Those below `intact_end` are intact.
@@ -43,12 +44,12 @@ pub(super) async fn recover(
 ) -> io::Result<Recovered> {
     let mut successors = Successors::default();
     for_each_entry(log, lost.end..intact_end, |entry| successors.add(entry)).await?;
-    if successors.stamp_ms.is_none() && intact_end != u64::MAX {
+    if successors.first.is_none() && intact_end != u64::MAX {
         return Ok(Recovered::default());
     }
 
     #[cfg(feature = "archive")]
-    let saved = super::bucket::saved_batches(node, log.id(), state.next_offset(), successors.stamp_ms).await?;
+    let saved = super::bucket::saved_batches(node, log.id(), state.next_offset(), successors.first_ms()).await?;
     #[cfg(not(feature = "archive"))]
     let (saved, _) = (Vec::new(), node);
     Ok(fill(state.clone(), &saved, &successors, lost.end - lost.start))
@@ -58,18 +59,20 @@ impl Successors {
     fn add(&mut self, entry: &Entry) {
         // Raft's own entries do not decode.
         let Ok((header, commands)) = decode(&entry.payload) else { return };
-        if header.stamp_ms <= *self.stamp_ms.get_or_insert(header.stamp_ms) {
-            self.checksums.extend(commands.iter().filter_map(|command| Some(Header::read(&command.body).ok()?.crc)));
+        let produced = commands.iter().filter(|command| Precondition::of(command) == Some(Precondition::Produced));
+        for batch in produced.filter_map(|command| Header::read(&command.body).ok()) {
+            self.first.get_or_insert((header.stamp_ms, batch.crc));
+            self.all.insert((header.stamp_ms, batch.crc));
         }
     }
 
-    fn is_later(&self, timed: &TimedBatch) -> bool {
-        self.stamp_ms.is_some_and(|stamp_ms| stamp_ms < timed.appended_ms)
+    fn first_ms(&self) -> Option<u64> {
+        self.first.map(|(stamp_ms, _)| stamp_ms)
     }
+}
 
-    fn may_contain(&self, timed: &TimedBatch) -> bool {
-        self.stamp_ms == Some(timed.appended_ms) && self.checksums.contains(&timed.batch.header().crc)
-    }
+fn identify(timed: &TimedBatch) -> (u64, u32) {
+    (timed.appended_ms, timed.batch.header().crc)
 }
 
 /// Spreads the lost batches among `saved` over at most `entries_max` entries, as far as `state` accepts them.
@@ -80,13 +83,11 @@ fn fill(mut state: PartitionMachine, saved: &[TimedBatch], successors: &Successo
         if timed.offsets().start != recovered.offsets.end {
             break;
         }
-        if successors.is_later(timed) || successors.may_contain(timed) {
-            // A lost batch may have had the same bytes as an intact one.
-            let mut rest = saved.iter().filter(|other| other.offsets().start >= timed.offsets().start);
-            let mut seen = BTreeSet::new();
-            recovered.is_complete = rest.all(|other| {
-                successors.is_later(other) || (successors.may_contain(other) && seen.insert(other.batch.header().crc))
-            });
+        let id = identify(timed);
+        if successors.all.contains(&id) || successors.first_ms().is_some_and(|first_ms| first_ms < timed.appended_ms) {
+            // A later time proves nothing, since a clock may have stepped back. Nor does a batch with an identical twin.
+            recovered.is_complete =
+                successors.first == Some(id) && saved.iter().filter(|other| identify(other) == id).count() == 1;
             break;
         }
 
@@ -134,13 +135,14 @@ mod tests {
     #[test]
     fn only_batches_that_were_certainly_lost_are_recovered() {
         let intact = (5, b'i');
-        let successors = Successors { stamp_ms: Some(5), checksums: [batch(0, intact).batch.header().crc].into() };
+        let id = identify(&batch(0, intact));
+        let successors = Successors { first: Some(id), all: [id].into() };
         for (saved, expected) in [
             (&[(3, b'a'), (4, b'i'), (5, b'b'), intact][..], (0..3, true)),
-            (&[(3, b'a'), (6, b'b')], (0..1, true)),
+            (&[(3, b'a'), (6, b'b'), intact], (0..1, false)),
             (&[(3, b'a')], (0..1, false)),
             (&[(3, b'a'), intact, intact], (0..1, false)),
-            (&[intact, (5, b'a')], (0..0, false)),
+            (&[intact, (5, b'a'), intact], (0..0, false)),
         ] {
             let saved: Vec<_> = (0..).zip(saved).map(|(offset, saved)| batch(offset, *saved)).collect();
             let recovered = fill(PartitionMachine::default(), &saved, &successors, 2);

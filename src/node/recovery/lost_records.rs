@@ -14,6 +14,7 @@ use super::{
 use crate::startup::Startup;
 use bytes::Bytes;
 use highwater_broker::{
+    compaction::RoundError,
     controller::{
         CONTROLLER_GROUP,
         machine::{GroupPurpose, Metadata, ReplicaState},
@@ -182,9 +183,19 @@ async fn rebuild_chunks(node: &Startup, group: GroupId, ranges: &[(u64, u64)]) -
     for &(first, end) in ranges {
         let chunks = handle.inspect(move |machine| machine.offsets_in_chunks(first..end)).await;
         for offsets in chunks.map_err(io::Error::other)? {
-            let result = Box::pin(handle.rebuild_chunk(offsets.clone(), &node.env)).await;
-            let is_rebuilt = result.is_ok_and(|is_rebuilt| is_rebuilt);
-            tracing::warn!(partition = %handle.name(), ?offsets, is_rebuilt, "compacted records were damaged");
+            let rebuild = || Box::pin(handle.rebuild_chunk(offsets.clone(), &node.env));
+            // A round of compaction may have been quicker with a chunk of its own.
+            let result = match rebuild().await {
+                Err(_) => rebuild().await,
+                result => result,
+            };
+            match result {
+                Ok(true) => tracing::info!(partition = %handle.name(), ?offsets, "compacted damaged records again"),
+                Ok(false) | Err(RoundError::Interrupted) => {
+                    tracing::warn!(partition = %handle.name(), ?offsets, "damaged records cannot be compacted again");
+                }
+                Err(error) => return Err(io::Error::other(error)),
+            }
         }
     }
     Ok(())

@@ -74,7 +74,7 @@ impl<'a> Plan<'a> {
 
         let id = crc32c::crc32c(&encode(&(metadata.cluster_id, &command, &lost_nodes)));
         let id = lost_records.iter().fold(id, |id, it| {
-            crc32c::crc32c_append(id, &encode(&(it.group, it.entries, &it.unreachable, &it.aborted_from)))
+            crc32c::crc32c_append(id, &encode(&(it.group, it.entries, &it.unreachable, &it.aborted_from, &it.notes)))
         });
         construct!(RepairPlan {
             id,

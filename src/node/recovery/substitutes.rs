@@ -228,6 +228,12 @@ async fn plan_with(node: &Startup, log: &log::Group, is_mirror: bool, bucket: Bu
         for_each_entry(log, damage.entries.end..intact_end, |entry| planner.apply_intact(entry)).await?;
     }
 
+    // The log's own count of offsets overrules the bucket.
+    let is_miscounted = !planner.has_uncounted && planner.missing_offsets.is_some_and(|missing| missing > 0);
+    if is_miscounted && substitutes.iter().any(|substitute| substitute.recovered.is_complete) {
+        return Box::pin(plan_with(node, log, is_mirror, BucketUse::ObjectsOnly)).await;
+    }
+
     let mut undivided = substitutes.clone();
     planner.assign_offsets(&mut undivided, usize::MAX);
     planner.assign_offsets(&mut substitutes, 1);
@@ -276,7 +282,8 @@ impl Planner<'_> {
         match bucket {
             BucketUse::Never | BucketUse::ObjectsOnly => Ok(Recovered::default()),
             BucketUse::Until(deadline) => {
-                Ok(tokio::time::timeout_at(deadline, read).await.ok().and_then(Result::ok).unwrap_or_default())
+                let recovered = tokio::time::timeout_at(deadline, read).await.ok().and_then(Result::ok);
+                Ok(recovered.unwrap_or(Recovered { is_unavailable: true, ..Recovered::default() }))
             }
             BucketUse::Required => read.await,
         }

@@ -152,6 +152,9 @@ fn substitute_report(substitute: &Substitute, Damage { entries, offsets, .. }: D
     if !recovered.is_empty() {
         notes.push(format!("offsets {} to {} are copied back from the bucket", recovered.start, recovered.end - 1));
     }
+    if substitute.recovered.is_unavailable {
+        notes.push("the bucket may have these records, but has not responded; the repair needs it".into());
+    }
     if substitute.copy == Some(OtherCopy::Archived) && start < end {
         notes.push(format!(
             "the damaged records, {} from offset {start} on, are read from the bucket; if their objects are damaged \

@@ -24,6 +24,7 @@ tests! {
     1: damaged_wal_is_not_repaired_while_the_bucket_is_an_empty_mount_point,
     1: wal_repair_leaves_the_age_of_earlier_records,
     1: damaged_chunk_is_compacted_again_from_its_originals,
+    1: plan_that_relies_on_a_pack_is_refused_once_that_is_lost,
 }
 
 /// Gives the only replica of `orders` an empty disk, and returns the plan of the repair.
@@ -387,4 +388,17 @@ async fn damaged_chunk_is_compacted_again_from_its_originals(world: World) -> Re
     ensure!(!world.scrub_is_intact().await?);
     ensure!(repair(&world).await?.contains("originals"));
     world.expect(10..20).await
+}
+
+async fn plan_that_relies_on_a_pack_is_refused_once_that_is_lost(mut world: World) -> Result<()> {
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS)).await?;
+    world.produce(0..20).await?;
+    sleep(TWO_ROUNDS).await;
+    damage_wal(&mut world, &[12]).await;
+
+    let plan = world.client.admin().plan_repair().await?;
+    world.bucket.objects("/packs/").keys().for_each(|name| world.bucket.set_object(name, None));
+    ensure!(world.client.admin().repair(&plan, WithoutSurvivor::Skip).await.is_err());
+    Ok(())
 }

@@ -245,7 +245,7 @@ pub(super) fn describe_as_classic(machine: &CoordinatorMachine, name: &GroupName
     let member =
         |id: &MemberId| classic::MemberDescription { id: id.to_string(), ..classic::MemberDescription::default() };
     let members: Vec<_> = group.members().keys().map(member).collect();
-    let state = group.kafka_state();
+    let state = if members.is_empty() { "Empty" } else { "Stable" };
     Some(classic::GroupDescription { state, protocol_type: "consumer".into(), protocol: String::new(), members })
 }
 

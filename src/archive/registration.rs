@@ -114,7 +114,15 @@ async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>,
 
     let name = marker_name(service, cluster);
     let markers = bucket.list(&Folder::Nodes.of(cluster)).await?;
-    if markers.is_empty() && has_stored_objects(service, cluster).await {
+    let former: Vec<_> = service.metadata().archive_ids().skip_while(|id| *id != cluster).skip(1).collect();
+    // A fork begins without markers, but those of the former id show that this is the right bucket.
+    let is_new_fork = match former.first() {
+        Some(former) if markers.is_empty() => !bucket.list(&Folder::Nodes.of(*former)).await?.is_empty(),
+        _ => false,
+    };
+    if markers.is_empty()
+        && (has_stored_objects(service, cluster).await || (!is_new_fork && has_closed_replicas(service)))
+    {
         return Ok(Some(
             "this node archives nothing, because the bucket lacks the cluster's objects; check archive.url and that a \
              directory is mounted, or run `highwater topic delete-records` for all archived records"
@@ -130,7 +138,6 @@ async fn write_marker(service: &Service, cluster: u64) -> Result<Option<String>,
              archive.key_file, or else delete the marker"
         )));
     }
-    let former: Vec<_> = service.metadata().archive_ids().skip_while(|id| *id != cluster).skip(1).collect();
     Ancestry::record(bucket, cluster, &former, Descent::Fork).await?;
     bucket.put_value(name.clone(), &service.cluster_name).await?;
     bucket.set_marker(name);
@@ -152,18 +159,18 @@ async fn has_stored_objects(service: &Service, cluster: u64) -> bool {
         }
     }
 
-    // A replica that cannot open may list objects.
-    let problems = service.controller.replica_health().problems_of(service.controller.node());
-    let mut placements = problems.keys().filter_map(|group| metadata.groups.get(group));
-    if placements.any(
-        |it| matches!(it.purpose, GroupPurpose::Partition(partition) if metadata.tiering_of(partition.topic).is_some()),
-    ) {
-        return true;
-    }
-
     let hosted = service.partitions.all();
     let mut archives = hosted.values().filter_map(|handle| handle.archive());
     archives.any(|archive| archive.objects().iter().any(|object| object.id.cluster == cluster && object.bytes > 0))
+}
+
+/// Whether a tiered partition on this node cannot open, and so may list objects.
+fn has_closed_replicas(service: &Service) -> bool {
+    let metadata = service.metadata();
+    let problems = service.controller.replica_health().problems_of(service.controller.node());
+    problems.keys().filter_map(|group| metadata.groups.get(group)).any(|placement| {
+        matches!(placement.purpose, GroupPurpose::Partition(partition) if metadata.tiering_of(partition.topic).is_some())
+    })
 }
 
 async fn read_markers(service: &Service, cluster: u64, registered: &mut BTreeSet<NodeId>) -> Result<(), BucketError> {

@@ -11,7 +11,7 @@ const READ_BYTES_MAX: usize = 64 << 20;
 
 impl Service {
     /// Returns batches as they were produced, from `offset` on, until one was appended after `until_ms`. Damage and
-    /// compacted objects end the result early.
+    /// compacted objects end the result early. A former archive id counts only if it has a batch of that time.
     ///
     /// # Errors
     /// Returns the reason if the bucket is unavailable.
@@ -21,11 +21,22 @@ impl Service {
         offset: u64,
         until_ms: Option<u64>,
     ) -> Result<Vec<TimedBatch>, String> {
-        let (_, saved) = self.saved_log(partition).await?;
+        let (cluster, mut saved) = self.saved_log(partition).await?;
+        // The same repair may have forked the archive for another partition.
+        let metadata = self.metadata();
+        let mut former_ids = metadata.archive_ids().skip(1);
+        while saved.term == 0
+            && let Some(former) = former_ids.next()
+        {
+            saved = self.saved_below(former, partition).await?;
+        }
+
         let mut batches = Vec::new();
         if_readable(self.read_saved(&saved, offset, until_ms.unwrap_or(u64::MAX), &mut batches).await)
             .map_err(|error| unreadable(&error))?;
-        batches.retain(|timed| timed.offsets().start >= offset);
+        let is_this_history =
+            saved.cluster == cluster || batches.iter().any(|timed| Some(timed.appended_ms) == until_ms);
+        batches.retain(|timed| is_this_history && timed.offsets().start >= offset);
         Ok(batches)
     }
 
@@ -53,9 +64,12 @@ impl Service {
              without archive.url for the repair",
         )?;
         self.cache.check_marker().await.map_err(|error| unreadable(&error))?;
+        Ok((cluster, self.saved_below(cluster, partition).await?))
+    }
+
+    async fn saved_below(&self, cluster: u64, partition: TopicPartition) -> Result<SavedLog, String> {
         let catalog = self.bucket().catalog(cluster, clock::now()).await;
-        let saved = catalog.and_then(|catalog| SavedLog::new(&catalog, cluster, partition));
-        Ok((cluster, saved.map_err(|error| unreadable(&error))?))
+        catalog.and_then(|catalog| SavedLog::new(&catalog, cluster, partition)).map_err(|error| unreadable(&error))
     }
 
     async fn read_saved(

@@ -25,6 +25,7 @@ tests! {
     1: wal_repair_leaves_the_age_of_earlier_records,
     1: damaged_chunk_is_compacted_again_from_its_originals,
     1: plan_that_relies_on_a_pack_is_refused_once_that_is_lost,
+    1: fork_for_one_damaged_partition_does_not_block_the_repair_of_another,
 }
 
 /// Gives the only replica of `orders` an empty disk, and returns the plan of the repair.
@@ -400,5 +401,25 @@ async fn plan_that_relies_on_a_pack_is_refused_once_that_is_lost(mut world: Worl
     let plan = world.client.admin().plan_repair().await?;
     world.bucket.objects("/packs/").keys().for_each(|name| world.bucket.set_object(name, None));
     ensure!(world.client.admin().repair(&plan, WithoutSurvivor::Skip).await.is_err());
+    Ok(())
+}
+
+async fn fork_for_one_damaged_partition_does_not_block_the_repair_of_another(mut world: World) -> Result<()> {
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS)).await?;
+    world.create(tiered(COPY)).await?;
+    world.begin(0).await?.commit().await?;
+    world.produce(1..3).await?;
+    for number in 10..13 {
+        world.client.publish(Record::new(COPY, value(number))).await?;
+    }
+    sleep(TWO_ROUNDS).await;
+    damage_wal(&mut world, &[0, 11]).await;
+
+    // The node may have to register again between the two partitions.
+    wait_for("the repair", async || repair(&world).await.ok()).await?;
+    world.expect(1..3).await?;
+    let found = world.numbers(&COPY).await?;
+    ensure!(found == [10, 11, 12], "{found:?}");
     Ok(())
 }

@@ -75,7 +75,7 @@ use highwater_broker::{
     runtime::{Phase, PhaseTracker},
 };
 use highwater_client::{ClientSet, Host};
-use highwater_gateway::{Gateway, Health as _, routing::Router};
+use highwater_gateway::{Health as _, routing::Router};
 use highwater_protocol::{types::NodeId, wire::MemoryConnection};
 use highwater_raft::{disk::RealDisk, log::Directory};
 use monitoring::status::NodeHealth;
@@ -200,7 +200,7 @@ impl Node {
     /// Returns the state that the node's listeners share.
     #[cfg(any(test, feature = "testing"))]
     #[doc(hidden)]
-    pub fn gateway(&self) -> &Gateway {
+    pub fn gateway(&self) -> &highwater_gateway::Gateway {
         &self.0.gateway
     }
 

@@ -241,7 +241,7 @@ impl Simulation {
                     None => assert!(!has_subscribers, "{partition} has subscribers but no target"),
                 }
                 assert!(
-                    group.target.get(&partition).is_none() || group.owner(partition).is_some(),
+                    !group.target.contains_key(&partition) || group.owner(partition).is_some(),
                     "a partition with a target must have an owner"
                 );
             }

@@ -3,7 +3,7 @@
 //! as far as they alone hold retention back.
 //!
 //! **Invariant:** a leader reads each unsettled record once for its expiry time, and an idle partition causes no reads.
-//! Of the records that were in the bucket before it read them, it reads only those at the front of the queue.
+//! Of a large backlog that was in the bucket before it read it, it reads only the front of the queue.
 
 use super::{
     machine::Queues,
@@ -14,7 +14,10 @@ use crate::{
     partition::{FetchError, Handle, Partitions, archive::DOWNLOAD_WAIT_MAX},
     runtime::Env,
 };
-use highwater_protocol::types::{GroupName, QueueConfig, QueueProtocol};
+use highwater_protocol::{
+    clock,
+    types::{GroupName, QueueConfig, QueueProtocol},
+};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,6 +30,8 @@ const READER: GroupName = GroupName::from_static("__highwater-expiry");
 /// The bytes of one read, and the most reads in one check of a partition.
 const SCAN_BYTES: usize = 256 << 10;
 const SCANS_MAX: usize = 1_024;
+/// The size of an archived backlog up to which all of it is downloaded for its expiry times, in bytes.
+const SMALL_BACKLOG_BYTES: u64 = 256 << 10;
 /// The number of ranges from which no further records are read until some have expired. Each takes about 50 bytes.
 const RANGES_MAX: usize = 100_000;
 /// Expiry times are rounded up to a multiple of this, in milliseconds, so that neighbouring messages share a range.
@@ -231,18 +236,22 @@ impl Handle {
             }
         }
 
-        // An archived message is read once all before it have left the queue or expired. A delivery checks the others.
+        // In a large archived backlog, a message is read once all before it have left the queue or expired. A delivery
+        // checks the others.
+        let read_ahead_until = self.is_small_in_bucket(&index.archived).then(|| clock::now() + DOWNLOAD_WAIT_MAX);
         let mut is_at_front = index.archived.start == first_unsettled;
         for _ in 0..SCANS_MAX {
             let offset = index.archived.start;
-            if !is_at_front || index.archived.is_empty() || index.ranges.len() >= RANGES_MAX {
+            let is_due = is_at_front || read_ahead_until.is_some_and(|deadline| clock::now() < deadline);
+            if !is_due || index.archived.is_empty() || index.ranges.len() >= RANGES_MAX {
                 break;
             }
             let scan = tokio::time::timeout(DOWNLOAD_WAIT_MAX, records.scan(self, offset, SCAN_BYTES, &rules, env));
-            let Ok(Ok(scanned)) = scan.await else { break };
+            let Some(scanned) = scan.await.ok().and_then(Result::ok).filter(|scanned| !scanned.is_empty()) else {
+                break;
+            };
             index.archived.start = index.extend(offset, scanned.iter().map(expiry_of));
-            is_at_front =
-                !scanned.is_empty() && scanned.iter().all(|record| expiry_of(record).is_some_and(|ms| ms <= now_ms));
+            is_at_front &= scanned.iter().all(|record| expiry_of(record).is_some_and(|ms| ms <= now_ms));
         }
 
         let expired: Arc<[_]> = index.take_expired(now_ms).into();
@@ -251,6 +260,12 @@ impl Handle {
             self.expire_records(queue, expired.clone());
         }
         scans.lock().indexes[level] = index;
+    }
+
+    fn is_small_in_bucket(&self, offsets: &Range<u64>) -> bool {
+        let Some(archive) = self.archive() else { return true };
+        let mut objects = archive.evicted_from(offsets.start).take_while(|(start, _)| *start < offsets.end);
+        objects.try_fold(SMALL_BACKLOG_BYTES, |room, (_, object)| room.checked_sub(object.bytes)).is_some()
     }
 }
 

@@ -164,6 +164,8 @@ impl Model {
     /// Judges the records that a worker has received, and leases them.
     pub fn deliver(&mut self, caller: Caller, request: &Acquire, deliveries: &[Delivery]) -> Result<()> {
         ensure!(deliveries.len() <= request.max, "got more than {} records", request.max);
+        // The request may have created the queue, after retention had removed a record.
+        self.note_lapsed_jobs();
         let due = self.due_jobs(request);
         let mut delivered = Vec::new();
         for delivery in deliveries {

@@ -216,7 +216,9 @@ impl Kafka {
         use wire::share_fetch_request::{FetchPartition, FetchTopic};
         let (topic_id, keys) = self.partitions(&request.topic).await?;
         // This replaces the sessions of an earlier member without locks; a connection may have only a few.
-        let member = StrBytes::from(format!("member-{}", self.sharers.len()).as_str());
+        self.sharers.retain(|sharer| !sharer.locks.is_empty());
+        let mut members = (0..).map(|number| StrBytes::from(format!("member-{number}").as_str()));
+        let member = members.find(|member| self.sharers.iter().all(|sharer| sharer.member != *member)).unwrap();
         let (epochs, locks) = Default::default();
         let mut sharer = Sharer { group: request.queue.as_str().into(), member, topic_id, epochs, locks };
 

@@ -144,6 +144,14 @@ impl World {
             let extent = places[to_usize(random % places.len() as u64)];
             let damage = Damage::within(extent, kind, random);
 
+            // A loss of power may take an unsynced seal, and make the frame before it the last one.
+            let may_look_torn = kind == DamageKind::BitError
+                && self.unsynced_bytes(node) > 0
+                && before.extents[before.last_sealed.clone()].iter().any(|extent| damage.overlaps(extent));
+            if may_look_torn {
+                continue;
+            }
+
             let is_vital = before.extents.iter().any(|it| it.content == Content::Vital && damage.overlaps(it));
             if is_vital && !*may_become_faulty.get_or_insert_with(|| self.may_make_faulty(node)) {
                 continue;

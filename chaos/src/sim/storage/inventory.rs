@@ -100,6 +100,8 @@ pub(super) struct Inventory {
     /// The entries that have not left the WAL; `None` for a damaged one.
     pub(super) in_wal: BTreeMap<EntryKey, Option<EntryId>>,
     pub(super) extents: Vec<Extent>,
+    /// The indexes of the extents of the frame that only the last frame seals.
+    pub(super) last_sealed: Range<usize>,
     /// Files that are missing or do not verify, apart from their entries.
     pub(super) flawed_files: Vec<String>,
     /// Whether a WAL file has a record that does not verify, even one that is no longer needed.
@@ -143,7 +145,6 @@ impl Inventory {
 
     fn read_wal(&mut self, image: &DiskImage) {
         let Some(directory_id) = image.0.get("directory").and_then(|bytes| bytes.get(10..18)) else { return };
-        let mut before_last_frame = 0;
         for (path, bytes) in &image.0 {
             let sequence = path.strip_prefix("wal/").and_then(|name| name.strip_suffix(".wal")).and_then(parse_hex);
             let Some(sequence) = sequence else { continue };
@@ -153,13 +154,15 @@ impl Inventory {
             while position < bytes.len() {
                 let extents = self.extents.len();
                 let end = self.read_frame(path, bytes, position, seed);
-                before_last_frame = if end.is_some() { extents } else { before_last_frame };
+                if end.is_some() {
+                    self.last_sealed = self.last_sealed.end..extents;
+                }
                 position = end.unwrap_or(position + BLOCK);
             }
         }
 
         // Damage to the last frame cannot be distinguished from a torn write, so no fault aims at it.
-        self.extents.truncate(before_last_frame);
+        self.extents.truncate(self.last_sealed.end);
     }
 
     /// Replays the frame at `start`, and returns its end; `None` if no valid frame starts there.

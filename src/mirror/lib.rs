@@ -9,6 +9,7 @@
 //! | `roles` | on a partition's leader | makes the partition read-only or writable |
 //! | `follower` | on a partition's leader | copies its records and the state of its work queues |
 //! | `coordinator` | on the controller leader | copies topics, group offsets and users, and drives a switchover |
+//! | `recovery_point` | for those two | finds the time up to which all records of the source are copied |
 //! | `requests` | on any node | checks and makes an administrator's changes |
 //! | `status` | on each node | reports the lag and the problems |
 //!
@@ -22,6 +23,7 @@
 mod coordinator;
 mod error;
 mod follower;
+mod recovery_point;
 mod requests;
 mod roles;
 mod source;
@@ -39,11 +41,14 @@ use highwater_broker::{
     runtime::{Env, PeerClient},
 };
 use highwater_client::{Client, Dialer};
+use highwater_protocol::limits::MIRROR_REJOIN_SINCE;
 use std::{cell::LazyCell, io, path::PathBuf, sync::Arc, time::Duration};
 use tokio::{io::DuplexStream, sync::Semaphore};
 
 /// Interval at which tasks compare what they do with the metadata and the leaderships.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The same during a switchover, for which writers wait.
+const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The parts of a node that its mirror service works with.
 #[derive(Clone)]
@@ -122,6 +127,11 @@ impl Node {
             watermarks.role == Role::Leader && watermarks.ready
         };
         self.service.partitions.all().values().filter(is_led).cloned().collect()
+    }
+
+    /// Whether the cluster has the commands of [`MIRROR_REJOIN_SINCE`].
+    fn can_rejoin(&self) -> bool {
+        self.service.controller.feature_level() >= MIRROR_REJOIN_SINCE
     }
 
     /// Changes a mirror. This node's metadata has the change afterwards.

@@ -2,15 +2,17 @@
 //!
 //! **Invariants**
 //! - A draining partition is sealed only without open transactions and leases, so nothing that it has begun is lost.
+//! - A former primary aborts its open transactions first, so its log has the outcome that each producer was told.
 //! - A partition has one step in flight, so each step is decided on the result of the one before.
 
-use crate::{Node, POLL_INTERVAL, error::Result, tasks::Tasks};
+use crate::{Node, POLL_INTERVAL, SWITCHOVER_POLL_INTERVAL, error::Result, tasks::Tasks};
 use highwater_broker::{
     controller::machine::{Detached, LinkState, Metadata},
     partition::{
         Handle,
         machine::{MirrorRole, MirrorStep},
     },
+    security::auth::Caller,
 };
 use highwater_protocol::types::TopicPartition;
 use highwater_util::{Backoff, MirrorBug};
@@ -24,8 +26,11 @@ pub(crate) async fn run(node: &Node) {
     let mut version = node.service.controller.watch_metadata_version();
     loop {
         let metadata = node.metadata();
-        let is_wanted =
-            |handle: &&Handle| steps.is_running(&handle.partition()) || next_role(&metadata, handle).is_some();
+        let is_wanted = |handle: &&Handle| {
+            steps.is_running(&handle.partition())
+                || next_role(&metadata, handle).is_some()
+                || next_log_start(&metadata, handle).is_some()
+        };
         let wanted = node.led_partitions().iter().filter(is_wanted).map(|handle| handle.partition()).collect();
         steps.set(wanted, |partition| async move {
             let attempt = || async {
@@ -36,7 +41,12 @@ pub(crate) async fn run(node: &Node) {
             let _ = work.retry(Backoff::constant(POLL_INTERVAL), |_| true, attempt).await;
         });
 
-        let interval = if metadata.mirrors.links.is_empty() { IDLE_INTERVAL } else { POLL_INTERVAL };
+        let links = &metadata.mirrors.links;
+        let interval = match links.values().any(|link| matches!(link.state, LinkState::Draining(_))) {
+            true => SWITCHOVER_POLL_INTERVAL,
+            false if links.is_empty() => IDLE_INTERVAL,
+            false => POLL_INTERVAL,
+        };
         let _ = steps.run_during(tokio::time::timeout(interval, version.changed())).await;
     }
 }
@@ -49,41 +59,69 @@ fn next_role(metadata: &Metadata, handle: &Handle) -> Option<MirrorRole> {
         return None;
     }
 
-    let since = metadata.mirrors.find(topic).map_or(0, |(_, link)| link.since);
+    let (was_primary, since) =
+        metadata.mirrors.find(topic).map_or((false, 0), |(linked, link)| (linked.was_primary, link.since));
     match (metadata.mirrors.role_of(topic), role) {
         (MirrorRole::Draining, MirrorRole::Primary) => Some(MirrorRole::Draining),
+        (MirrorRole::Mirror, MirrorRole::Primary) if was_primary => Some(MirrorRole::Draining),
         (MirrorRole::Draining, MirrorRole::Draining) => Some(MirrorRole::Mirror),
         (MirrorRole::Draining, MirrorRole::Mirror) => (version < since).then_some(MirrorRole::Mirror),
         (wanted, _) => (wanted != role).then_some(wanted),
     }
 }
 
-async fn change_role(node: &Node, handle: &Handle) -> Result<()> {
+/// Returns the offset below which the partition of a side topic has records that its successor has too.
+fn next_log_start(metadata: &Metadata, handle: &Handle) -> Option<u64> {
     let TopicPartition { topic, partition } = handle.partition();
+    let Some(Detached::SetAside(starts)) = &metadata.mirrors.topics.get(&topic)?.detached else { return None };
+    let start = if MirrorBug::UnmirroredDropped.is_injected() { u64::MAX } else { *starts.get(partition as usize)? };
+    let watermarks = handle.watermarks();
+    Some(start.min(watermarks.high_watermark)).filter(|start| *start > watermarks.log_start)
+}
+
+async fn change_role(node: &Node, handle: &Handle) -> Result<()> {
+    let topic = handle.partition().topic;
     let metadata = node.metadata();
+    if let Some(start) = next_log_start(&metadata, handle) {
+        handle.trim(start).await?;
+    }
     let Some(role) = next_role(&metadata, handle) else { return Ok(()) };
 
-    let is_sealing =
-        metadata.mirrors.role_of(topic) == MirrorRole::Draining && handle.mirror_role() == MirrorRole::Draining;
-    if is_sealing && is_busy(handle).await? {
+    let wanted = metadata.mirrors.role_of(topic);
+    let is_waiting = match (wanted, handle.mirror_role()) {
+        (MirrorRole::Draining, MirrorRole::Draining) => is_busy(handle).await?,
+        (MirrorRole::Mirror, MirrorRole::Draining) => abort_transactions(node, &metadata, handle).await?,
+        _ => false,
+    };
+    if is_waiting {
         return Ok(());
     }
 
     let linked = metadata.mirrors.find(topic);
-    if let Some(Detached::SetAside(starts)) = linked.and_then(|(linked, _)| linked.detached.as_ref()) {
-        let start = starts.get(partition as usize).copied().unwrap_or(0);
-        let start = if MirrorBug::UnmirroredDropped.is_injected() { u64::MAX } else { start };
-        handle.trim(start.min(handle.watermarks().high_watermark)).await?;
-    }
-
     let is_forced = !linked.is_some_and(|(_, link)| matches!(link.state, LinkState::Promoted { is_forced: false, .. }));
     handle.propose_and_wait(MirrorStep::SetRole { role, version: metadata.version, is_forced }.command()).await?;
+    if (wanted, role) == (MirrorRole::Mirror, MirrorRole::Draining) {
+        abort_transactions(node, &metadata, handle).await?;
+    }
     // If this node fails first, the check for orphaned transactions aborts them.
     if role == MirrorRole::Primary && !MirrorBug::TransactionsLeftOpen.is_injected() {
         handle.abort_open_transactions(node.service.env.now_ms()).await?;
         handle.expire_copied_records(&node.service.controller, &node.service.partitions, &node.service.env).await;
     }
     Ok(())
+}
+
+/// Has the coordinators abort the open transactions that have no outcome yet. Returns whether any was open.
+async fn abort_transactions(node: &Node, metadata: &Metadata, handle: &Handle) -> Result<bool> {
+    let TopicPartition { topic, partition } = handle.partition();
+    let Some(name) = metadata.name_of(topic) else { return Ok(false) };
+    let broker = node.service.broker.for_caller(Caller::node(&node.service.controller));
+
+    let open = handle.open_transactions(None).await?;
+    let producers = open.iter().map(|transaction| &transaction.ticket.producer);
+    let aborts = producers.map(|own| broker.abort_transaction_in((name.as_str(), partition), own.producer, own.epoch));
+    futures_util::future::try_join_all(aborts).await?;
+    Ok(!open.is_empty())
 }
 
 async fn is_busy(handle: &Handle) -> Result<bool> {

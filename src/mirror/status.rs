@@ -6,7 +6,7 @@ use crate::{
     follower::STALL_TIMEOUT,
 };
 use highwater_broker::{
-    controller::machine::Metadata,
+    controller::machine::{LinkState, Metadata},
     metrics::{MirrorLabel, MirroredTopicLabels},
 };
 use highwater_protocol::{
@@ -101,7 +101,7 @@ fn list(
     for follower in node.followers.all() {
         let partition = follower.handle.partition();
         let Some(link) = metadata.mirrors.links.get(&follower.link) else { continue };
-        let mut report = follower.report(link.acknowledged_ms);
+        let mut report = follower.report(metadata, link.acknowledged_ms);
         report.open_transactions = transactions.remove(&partition).unwrap_or_default();
         partitions.entry(partition.topic).or_default().push(report);
     }
@@ -125,6 +125,13 @@ fn list(
             state: link.state.into(),
             topics
         });
+        status.notes.extend(link.cancel_reason.clone());
+        if let LinkState::Draining(_) = link.state {
+            status.problems.push(format!(
+                "the topics are read-only for a switchover to the other cluster; if that cluster is lost and they stay \
+                 so, run `highwater mirror promote {name} --force`"
+            ));
+        }
         node.findings.add_to(&mut status);
         mirrors.push(status);
     }

@@ -352,6 +352,9 @@ pub const STATE_COPIES_SINCE: u32 = 5;
 pub const ROLES_SINCE: u32 = 5;
 /// Feature level from which a deleted topic has a grace period.
 pub const UNDELETE_SINCE: u32 = 5;
+/// Feature level from which a mirror reuses the history that it shares with its source, a switchover has a stored
+/// timeout, and a standby keeps the source's group offsets beside its own.
+pub const MIRROR_REJOIN_SINCE: u32 = 5;
 /// Maximum number of mirrors. Each has its own connections to every node of its source.
 pub const MIRRORS_MAX: usize = 100;
 /// Maximum size of the state of a partition's work queues that a mirror copies, in bytes. It is one log entry.

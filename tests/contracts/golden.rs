@@ -441,7 +441,13 @@ fn mirror_edits() -> Vec<Command> {
         avoid: BTreeSet::new(),
     };
     let security = controller::ChangeSecurity { changes: Vec::new(), seed: Default::default() };
-    let hand_over = HandOver { config: config.clone(), epoch: 1, attempt: 9, topics: vec![(id(1), id(101))] };
+    let hand_over = HandOver {
+        config: config.clone(),
+        epoch: 1,
+        attempt: 9,
+        topics: vec![(id(1), id(101))],
+        ..HandOver::default()
+    };
 
     let edits = [
         E::Delete,
@@ -488,7 +494,13 @@ fn mirrored_partition_and_offsets_match_golden_files() {
 
     let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
     let offsets = vec![coordinator::CommitOffset { partition, offset: 12, leader_epoch: 0, metadata: "m".into() }];
-    let copy = coordinator::MirrorOffsets { group: "billing".parse().unwrap(), version: 4, takes_over: true, offsets };
+    let copy = coordinator::MirrorOffsets {
+        group: "billing".parse().unwrap(),
+        version: 4,
+        takes_over: true,
+        offsets,
+        mode: Default::default(),
+    };
     golden("machines/home-mirror-offsets.hex", &coordinator::Command::MirrorOffsets(copy).encode().body);
 }
 

@@ -1,7 +1,7 @@
 import struct
 
 from harness import wait_until
-from harness.scenario import expect, known_fault, records
+from harness.scenario import records
 
 
 def test_mirror_reports_a_cut_link_and_catches_up_afterwards(new_cluster, network):
@@ -21,7 +21,6 @@ def test_mirror_reports_a_cut_link_and_catches_up_afterwards(new_cluster, networ
     assert west.read("orders") == east.read("orders")
 
 
-@known_fault("one read on the standby stops a consumer group's offsets from being mirrored")
 def test_switchover_after_a_trial_read_repeats_no_records(new_cluster):
     east, west = new_cluster(1), new_cluster(1)
     east.cli("topic create orders")
@@ -33,7 +32,7 @@ def test_switchover_after_a_trial_read_repeats_no_records(new_cluster):
     east.cli("consume orders -g billing --from earliest")
     west.cli("mirror switchover dr")
     repeated = west.cli("consume orders -g billing").splitlines()
-    expect(not repeated, f"{len(repeated)} consumed records were delivered again")
+    assert not repeated, f"{len(repeated)} consumed records were delivered again"
 
 
 def text(value):

@@ -277,10 +277,11 @@ impl ReplicaLogic for CoordinatorLogic {
                 let command = Command::RestoreOffsets(machine::RestoreOffsets { group, start, offsets });
                 outbox.propose(command.encode(), PendingRequest::Done(slot));
             }
-            Request::MirrorOffsets(api::MirrorOffsets { group, version, takes_over, offsets }, slot) => {
+            Request::MirrorOffsets(api::MirrorOffsets { group, version, takes_over, offsets, mode }, slot) => {
                 term.recently_updated_groups.insert(group.clone());
                 let offsets = offsets.into_iter().map(convert::to_commit_offset).collect();
-                let command = Command::MirrorOffsets(machine::MirrorOffsets { group, version, takes_over, offsets });
+                let command =
+                    Command::MirrorOffsets(machine::MirrorOffsets { group, version, takes_over, offsets, mode });
                 outbox.propose(command.encode(), PendingRequest::Commit(slot));
             }
             Request::DeleteOffsets(api::DeleteOffsets { group, partitions }, slot) => {

@@ -99,6 +99,7 @@ impl Broker {
         Ok(api::MirrorSource {
             cluster_id: self.cluster_id(),
             draining_for,
+            epoch: link.as_ref().map_or(0, |link| link.epoch),
             security_version: security.as_ref().map_or(request.security_version.unwrap_or(0), |it| it.version()),
             copied_security: link.filter(|_| security.is_some()).into_iter().flat_map(|link| link.security).collect(),
             security: security.map(|security| security.export()),
@@ -150,7 +151,8 @@ impl Broker {
     }
 
     pub(super) async fn mirror_offsets(&self, request: api::MirrorOffsets) -> Result<api::Committed, Refused> {
-        self.controller.ensure_feature_level(limits::MIRRORS_SINCE, super::COMMAND_TIMEOUT).await?;
+        let level = if request.mode.is_keep() { limits::MIRRORS_SINCE } else { limits::MIRROR_REJOIN_SINCE };
+        self.controller.ensure_feature_level(level, super::COMMAND_TIMEOUT).await?;
         self.groups.mirror_offsets(request).await
     }
 }
@@ -187,6 +189,9 @@ fn compare(machine: &PartitionMachine, metadata: &Metadata, position: &MirrorPos
         _ => None,
     };
 
+    // The records from a divergence on were this cluster's own even before its promotion.
+    let promoted_at = progress.promoted_at.min(progress.diverged_at.unwrap_or(u64::MAX));
+
     let settings = metadata.topic(position.topic).map(|topic| &topic.settings);
     let queues = settings.filter(|_| position.queues_checksum.is_some()).map(|it| encode_queues(machine, it));
     let queues_checksum = queues.as_ref().map(|queues| crc32c::crc32c(queues));
@@ -207,7 +212,8 @@ fn compare(machine: &PartitionMachine, metadata: &Metadata, position: &MirrorPos
         end,
         compacted_end: machine.compacted_end(),
         divergence,
-        promoted_at: (!is_mirror || sealed_for.is_some()).then_some(progress.promoted_at),
+        promoted_at: (!is_mirror || sealed_for.is_some()).then_some(promoted_at),
+        is_uncompared: !is_mirror && !progress.has_started && promoted_at > 0,
         sealed_for,
         queues_checksum,
         queues: queues.filter(|_| !too_large),

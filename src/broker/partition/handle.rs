@@ -84,6 +84,8 @@ pub(crate) struct SharedPartitionState {
     pub(super) aborted: ArcSwap<AbortedIndex>,
     /// The state of mirroring, once there is any; published before the watermarks.
     pub(super) mirror: ArcSwapOption<machine::MirrorProgress>,
+    /// The log start at the source of a mirror, as far as this replica has seen it as a leader.
+    pub(super) source_log_start: AtomicU64,
     /// The state of tiered storage, once there is any; published before the local start.
     pub(super) archive: ArcSwapOption<machine::archive::Archive>,
     /// When copied records were first appended; published before the watermarks.
@@ -507,6 +509,7 @@ impl Handle {
             timestamp_ms: AtomicU64::new(0),
             aborted: ArcSwap::default(),
             mirror: ArcSwapOption::empty(),
+            source_log_start: AtomicU64::new(0),
             archive: ArcSwapOption::empty(),
             append_times: ArcSwap::default(),
             local_start: AtomicU64::new(0),

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::{queue::DescribeRequest, runtime::BytePermit};
 use highwater_raft::machine::Command;
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 impl Handle {
     /// Returns the state of mirroring; `None` if the partition has never been part of a mirror.
@@ -17,6 +17,20 @@ impl Handle {
     /// Returns where the partition's records come from.
     pub fn mirror_role(&self) -> MirrorRole {
         self.shared().mirror.load().as_ref().map_or(MirrorRole::Primary, |progress| progress.role)
+    }
+
+    /// Records the log start at the source of a mirror.
+    pub fn set_source_log_start(&self, offset: u64) {
+        self.shared().source_log_start.store(offset, Relaxed);
+    }
+
+    /// Returns the offset from which retention must keep the records, since a mirror's source has them.
+    pub fn retention_limit(&self) -> u64 {
+        match self.mirror_role() {
+            MirrorRole::Primary => u64::MAX,
+            MirrorRole::Draining => 0,
+            MirrorRole::Mirror => self.shared().source_log_start.load(Relaxed),
+        }
     }
 
     /// Submits the source's batches and gaps before returning, so that calls keep their order. Resolves to the end of

@@ -65,11 +65,14 @@ pub(super) enum Command {
     Switchover {
         /// Name of the mirror
         name: String,
+        /// Cancel the switchover once it has stopped writers for this long [default: 30s]
+        #[arg(long, value_name = "DURATION", value_parser = super::time::parse_duration_ms)]
+        timeout: Option<u64>,
         /// Show the plan, and change nothing
         #[arg(long)]
         dry_run: bool,
     },
-    /// Rename topics that differ from the source to TOPIC.unmirrored, and copy them again
+    /// Make topics equal to the source's again; the records that differ stay in TOPIC.unmirrored
     Resync {
         /// Name of the mirror
         name: String,
@@ -179,8 +182,8 @@ pub(super) async fn run(context: &CommandContext, client: &Client, command: Comm
             let mode = if force { PromotionMode::Forced } else { PromotionMode::Checked };
             return promote::run(context, admin, &name, construct!(Promotion { mode, topics, dry_run })).await;
         }
-        Command::Switchover { name, dry_run } => {
-            let promotion = construct!(Promotion { mode: PromotionMode::Switchover, dry_run });
+        Command::Switchover { name, timeout, dry_run } => {
+            let promotion = construct!(Promotion { mode: PromotionMode::Switchover, dry_run, timeout_ms: timeout });
             return promote::run(context, admin, &name, promotion).await;
         }
         Command::Alter(args) => {

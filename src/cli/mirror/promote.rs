@@ -63,8 +63,12 @@ async fn wait_until_reversed(admin: &Admin, name: &str) -> anyhow::Result<()> {
         let waiting = match mirror.state {
             MirrorState::Reversed => return Ok(()),
             MirrorState::Promoted => "this cluster is the primary; making the source its mirror\n",
-            MirrorState::SwitchingOver => "draining the source\n",
-            state => anyhow::bail!("the switchover has been cancelled; mirror {name} is {}", state.name()),
+            MirrorState::SwitchingOver => "switching over\n",
+            state => anyhow::bail!(
+                "the switchover has been cancelled; mirror {name} is {}\n{}",
+                state.name(),
+                format_lines("note", &mirror.notes).trim_end()
+            ),
         };
         let text = format!(
             "{waiting}{}{}",

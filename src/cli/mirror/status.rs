@@ -53,6 +53,7 @@ struct PartitionRow {
     source_end: Option<u64>,
     lag: Option<u64>,
     fetched_ms_ago: Option<u64>,
+    copied_ms_ago: Option<u64>,
     open_transactions: usize,
     diverged_at: Option<u64>,
     /// The first offset and the end of each range.
@@ -88,6 +89,7 @@ impl From<&MirroredTopic> for TopicRow {
             source_end: it.source_end,
             lag: it.lag(),
             fetched_ms_ago: it.fetched_ms_ago,
+            copied_ms_ago: it.copied_ms_ago,
             open_transactions: it.open_transactions.len(),
             diverged_at: it.diverged_at,
             lost: it.lost.clone(),

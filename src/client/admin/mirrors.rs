@@ -87,7 +87,8 @@ impl Admin {
     }
 
     /// Makes topics writable, unless the returned plan has [`blockers`](MirrorPlan::blockers). A switchover has only
-    /// begun on return; it is complete once [`mirrors`](Self::mirrors) shows the mirror as reversed.
+    /// begun on return; it is complete once [`mirrors`](Self::mirrors) shows the mirror as reversed, and has cancelled
+    /// itself if that shows it as mirroring again.
     ///
     /// # Errors
     /// Fails if the mirror or a topic does not exist, and unless the promotion is forced, if the source is unreachable.
@@ -95,8 +96,8 @@ impl Admin {
         self.change_mirror(name, MirrorChange::Promote(promotion)).await
     }
 
-    /// Renames topics that differ from the source to `NAME.unmirrored`, and copies them again, unless the returned plan
-    /// has [`blockers`](MirrorPlan::blockers).
+    /// Makes topics equal to the source's again, unless the returned plan has [`blockers`](MirrorPlan::blockers). The
+    /// records that differ stay in `NAME.unmirrored`.
     ///
     /// # Errors
     /// Fails if the mirror or a topic does not exist, or the mirror is not running.

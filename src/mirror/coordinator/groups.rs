@@ -2,11 +2,14 @@
 //!
 //! **Invariants**
 //! - A copied offset is not beyond the end of the log here, so a group never skips a record that arrives later.
-//! - An offset that a group has committed here stays.
+//! - An offset is written only once the mirror's [recovery point](crate::recovery_point) has passed it.
+//! - An offset that a group has committed here stays, unless the group also commits at a Highwater source.
 
-use super::Mirror;
+use super::{Mirror, own_offsets};
 use crate::{
+    Node,
     error::{Error, Result, list},
+    recovery_point::RecoveryPoint,
     source::{Group, GroupOffset, Groups, Selection},
     status::Outcome,
 };
@@ -14,21 +17,32 @@ use futures_util::{StreamExt as _, stream};
 use highwater_broker::{controller::machine::Metadata, peer::watermarks::fetch_offset_ranges};
 use highwater_client::{AdminError, GroupCoordinator, StateCopier};
 use highwater_protocol::{
-    api::{CommitOffset, GroupConfig, GroupState, Message, MirrorOffsets},
+    api::{CommitOffset, GroupConfig, GroupState, Message, MirrorOffsets, OffsetCopyMode},
     clock, copy, limits,
-    types::{GroupName, QueueProtocol, TopicId, TopicPartition, encode},
+    types::{GroupName, QueueProtocol, TopicId, TopicName, TopicPartition, encode},
 };
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 use tokio::time::Instant;
 
 /// Interval at which unchanged offsets are copied again, since their group may have been deleted here.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-const CONCURRENT_GROUPS_MAX: usize = 16;
+pub(super) const CONCURRENT_GROUPS_MAX: usize = 16;
 /// The most offsets in one request. Each may have metadata.
 const OFFSETS_PER_REQUEST_MAX: usize = 200;
+/// The most readings that wait for the recovery point.
+const WAITING_MAX: usize = 4;
+
+/// The source's offsets that differ from the copied ones.
+struct Reading {
+    read_at: Instant,
+    /// The version of the metadata before they were read.
+    version: u64,
+    /// Each group's offsets, and their checksum.
+    groups: Vec<(GroupName, Vec<CommitOffset>, u32)>,
+}
 
 #[derive(Default)]
 pub(crate) struct Copier {
@@ -43,12 +57,51 @@ pub(crate) struct Copier {
     /// The groups that have offsets of their own here.
     kept: BTreeSet<GroupName>,
     refresh_at: Option<Instant>,
+    /// Oldest first.
+    waiting: VecDeque<Reading>,
+    point: RecoveryPoint,
+}
+
+/// Copies the offsets in these topics, or in all, whose records have all been copied. The source's transactions must have
+/// ended.
+pub(super) async fn copy_final(mirror: &Mirror<'_>, topics: &[TopicName]) -> Result<Outcome> {
+    let mut copier = Copier::default();
+    let (mut reading, outcome) = copier.read(mirror, true).await?;
+    let metadata = mirror.node.metadata();
+    let is_final = |id: TopicId| topics.is_empty() || metadata.name_of(id).is_some_and(|name| topics.contains(name));
+    reading.groups.iter_mut().for_each(|(_, offsets, _)| offsets.retain(|offset| is_final(offset.topic)));
+
+    copier.write(mirror, reading).await?;
+    outcome.map(|outcome| copier.with_note(mirror, outcome))
 }
 
 impl Copier {
-    /// Copies the offsets that have changed. With `is_final`, the source's transactions must have ended.
-    pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>, is_final: bool) -> Result<Outcome> {
-        let service = &mirror.node.service;
+    /// Writes the offsets that the recovery point has passed, and reads those that have changed.
+    pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>) -> Result<Outcome> {
+        let written = self.write_passed(mirror).await;
+        let (reading, outcome) = self.read(mirror, false).await?;
+        if !reading.groups.is_empty() && self.waiting.back().is_none_or(|last| last.groups != reading.groups) {
+            self.waiting.truncate(WAITING_MAX - 1);
+            self.waiting.push_back(reading);
+        }
+        written.and(outcome).map(|outcome| self.with_note(mirror, outcome))
+    }
+
+    async fn write_passed(&mut self, mirror: &Mirror<'_>) -> Result<()> {
+        if self.waiting.is_empty() {
+            return Ok(());
+        }
+        self.point.advance(mirror).await?;
+        let passed = self.waiting.partition_point(|reading| self.point.has_passed(reading.read_at));
+        let newest = self.waiting.drain(..passed).next_back();
+        match newest {
+            Some(reading) => self.write(mirror, reading).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Copies the configs, and returns the changed offsets. The outcome is an error if those of some group are missing.
+    async fn read(&mut self, mirror: &Mirror<'_>, is_final: bool) -> Result<(Reading, Result<Outcome>)> {
         let metadata = mirror.node.metadata();
         let mut selection = selection(mirror);
         selection.customized.extend(self.customized.keys().cloned());
@@ -57,6 +110,7 @@ impl Copier {
         }
 
         let listed = mirror.source.groups(&selection, is_final).await?;
+        let read_at = clock::now();
         if self.refresh_at.is_none_or(|time| clock::now() >= time) {
             self.refresh_at = Some(clock::now() + REFRESH_INTERVAL);
             self.copied.clear();
@@ -70,51 +124,67 @@ impl Copier {
         let groups = listed.groups.into_iter().filter(|group| !failures.contains_key(&group.state.name));
         let groups: BTreeMap<_, _> =
             groups.map(|group| (group.state.name.clone(), to_commits(mirror, &metadata, group))).collect();
-        let mut error = listed.error.or(failures.pop_first().map(|(_, error)| error));
-
-        let partitions =
-            groups.values().flatten().map(|it| TopicPartition { topic: it.topic, partition: it.partition });
-        let partitions: BTreeSet<_> = partitions.collect();
-        let ranges =
-            fetch_offset_ranges(partitions, &service.partitions, &service.controller, &*service.peer_client).await;
+        let error = listed.error.or(failures.pop_first().map(|(_, error)| error));
         self.copied.retain(|group, _| groups.contains_key(group));
         self.kept.retain(|group| groups.contains_key(group));
 
         let mut changed = Vec::new();
-        for (group, mut offsets) in groups {
-            offsets.retain_mut(|it| {
-                let range = ranges.get(&TopicPartition { topic: it.topic, partition: it.partition });
-                error = error.take().or_else(|| range.is_none().then(|| Error::local("a partition has no leader")));
-                range.map(|range| it.offset = it.offset.min(range.high_watermark)).is_some()
-            });
+        for (group, offsets) in groups {
             let checksum = crc32c::crc32c(&encode(&offsets));
             if !offsets.is_empty() && self.copied.get(&group) != Some(&checksum) {
                 changed.push((group, offsets, checksum));
             }
         }
+        Ok((Reading { read_at, version: metadata.version, groups: changed }, error.map_or(Ok(outcome), Err)))
+    }
 
-        let write =
-            async |(group, offsets, checksum)| (write(mirror, &metadata, &group, offsets).await, group, checksum);
-        let mut results = stream::iter(changed).map(write).buffer_unordered(CONCURRENT_GROUPS_MAX);
-        while let Some((result, group, checksum)) = results.next().await {
-            match result {
+    async fn write(&mut self, mirror: &Mirror<'_>, Reading { version, groups, .. }: Reading) -> Result<()> {
+        let service = &mirror.node.service;
+        let partition_of = |offset: &CommitOffset| TopicPartition { topic: offset.topic, partition: offset.partition };
+        let partitions = BTreeSet::from_iter(groups.iter().flat_map(|(_, offsets, _)| offsets).map(partition_of));
+        let ranges =
+            fetch_offset_ranges(partitions, &service.partitions, &service.controller, &*service.peer_client).await;
+
+        let metadata = mirror.node.metadata();
+        let write = async |(group, mut offsets, checksum): (GroupName, Vec<CommitOffset>, u32)| {
+            // A topic may have been deleted or set aside since the offsets were read.
+            offsets.retain(|offset| metadata.mirrors.topics.get(&offset.topic).is_some_and(|it| it.detached.is_none()));
+            let count = offsets.len();
+            offsets.retain_mut(|offset| {
+                let range = ranges.get(&partition_of(offset));
+                range.map(|range| offset.offset = offset.offset.min(range.high_watermark)).is_some()
+            });
+            let has_leaders =
+                if offsets.len() == count { Ok(()) } else { Err(Error::local("a partition has no leader")) };
+            (has_leaders.and(write(mirror, &metadata, version, &group, offsets).await), group, checksum)
+        };
+
+        let mut result = Ok(());
+        let mut results = stream::iter(groups).map(write).buffer_unordered(CONCURRENT_GROUPS_MAX);
+        while let Some((written, group, checksum)) = results.next().await {
+            match written {
                 Ok(true) => drop(self.kept.remove(&group)),
                 Ok(false) => drop(self.kept.insert(group.clone())),
-                Err(failure) => {
-                    error = Some(failure);
+                Err(error) => {
+                    result = Err(error);
                     continue;
                 }
             }
             self.copied.insert(group, checksum);
         }
+        result
+    }
 
-        if !self.kept.is_empty() {
-            outcome.notes.push(format!(
-                "in the partitions for which these groups have committed here, they keep their own offsets: {}",
-                list(&self.kept)
-            ));
-        }
-        error.map_or(Ok(outcome), Err)
+    /// Adds a note on the groups that have offsets of their own.
+    fn with_note(&self, mirror: &Mirror<'_>, mut outcome: Outcome) -> Outcome {
+        let fate = match own_offsets::restores_offsets(mirror.node, mirror.link) {
+            true => "a promotion gives them the source's offsets again",
+            false => "they keep their own offsets",
+        };
+        let note =
+            || format!("in the partitions for which these groups have committed here, {fate}: {}", list(&self.kept));
+        outcome.notes.extend((!self.kept.is_empty()).then(note));
+        outcome
     }
 
     /// Copies the changed configs of all groups but those that read only other topics. Returns the failures.
@@ -250,22 +320,32 @@ fn to_commits(mirror: &Mirror<'_>, metadata: &Metadata, group: Group) -> Vec<Com
 async fn write(
     mirror: &Mirror<'_>,
     metadata: &Metadata,
+    version: u64,
     group: &GroupName,
     offsets: Vec<CommitOffset>,
 ) -> Result<bool> {
     let was_primary = |topic: TopicId| metadata.mirrors.topics.get(&topic).is_some_and(|linked| linked.was_primary);
-    let coordinator = GroupCoordinator::new(mirror.node.client.admin(), group.clone());
+    let follows = mirror.source.as_highwater().is_some() && mirror.node.can_rejoin();
+    let mode = if follows { OffsetCopyMode::Follow } else { OffsetCopyMode::Keep };
+
     let mut has_taken_all = true;
-    for offsets in offsets
-        .chunk_by(|a, b| was_primary(a.topic) == was_primary(b.topic))
-        .flat_map(|it| it.chunks(OFFSETS_PER_REQUEST_MAX))
-    {
+    for offsets in offsets.chunk_by(|a, b| was_primary(a.topic) == was_primary(b.topic)) {
         let takes_over = was_primary(offsets[0].topic);
-        let request =
-            MirrorOffsets { group: group.clone(), version: metadata.version, takes_over, offsets: offsets.to_vec() };
-        has_taken_all &= match coordinator.request(request.into()).await {
+        let request = MirrorOffsets { group: group.clone(), version, takes_over, offsets: offsets.to_vec(), mode };
+        has_taken_all &= send(mirror.node, request).await?;
+    }
+    Ok(has_taken_all)
+}
+
+/// Sends any number of offsets to their group's coordinator. Returns whether the group has taken all of them.
+pub(super) async fn send(node: &Node, mut request: MirrorOffsets) -> Result<bool> {
+    let coordinator = GroupCoordinator::new(node.client.admin(), request.group.clone());
+    let mut has_taken_all = true;
+    for offsets in std::mem::take(&mut request.offsets).chunks(OFFSETS_PER_REQUEST_MAX) {
+        let part = MirrorOffsets { offsets: offsets.to_vec(), ..request.clone() };
+        has_taken_all &= match coordinator.request(part.into()).await {
             Ok(Message::Committed(committed)) => committed.errors.is_empty(),
-            Err(error) => return Err(Error::local(format!("group {group}: {error}"))),
+            Err(error) => return Err(Error::local(format!("group {}: {error}", request.group))),
             Ok(_) => false,
         };
     }

@@ -4,87 +4,63 @@
 //!  mirror                                source
 //!  SwitchingOver ── Drain ─────────────▶ Draining: no writes and no new leases; its partitions seal themselves
 //!  has all records, queues and offsets
+//!                ── final Drain ───────▶ gives up its timeout
 //!  Promoted      ── Demote ────────────▶ Mirroring
 //!  Reversed
 //! ```
-//! A failover begins at `Promoted`. A cancelled switchover sends `Reopen`.
-//!
-//! **Invariant:** in a switchover, the mirror is promoted only after every partition of the source is sealed for this
-//! attempt and copied, so the two clusters never take writes or deliver jobs at the same time.
+//! `switchover` has the steps up to `Promoted`, where a failover begins. A cancelled switchover sends `Reopen`.
 
-use super::{Mirror, groups, security, topics};
+use super::{Mirror, groups, security};
 use crate::{
-    error::{Error, Result, list},
-    status::{self, Outcome},
+    error::{Error, Result},
+    status::Outcome,
 };
 use highwater_broker::controller::machine::{LinkState, MirrorEdit};
-use highwater_protocol::api::{HandOver, MirrorChange, MirrorConfig, MirroredTopic};
-use highwater_util::MirrorBug;
+use highwater_protocol::{
+    api::{HandOver, MirrorChange, MirrorConfig, MirrorSource},
+    types::TopicName,
+};
 
 /// Takes the next step that the mirror's state calls for.
 pub(super) async fn step(mirror: &Mirror<'_>) -> Result<Outcome> {
     let Mirror { node, name, link, .. } = *mirror;
     let Some(source) = mirror.source.as_highwater() else { return Ok(Outcome::default()) };
     match link.state {
-        LinkState::SwitchingOver => return switch_over(mirror).await,
         LinkState::Promoted { is_forced, is_reversed: false } => {
             source.alter(name, MirrorChange::Demote(hand_over(mirror)?)).await?;
             node.edit(name, MirrorEdit::SetState(LinkState::Promoted { is_forced, is_reversed: true }, link.since))
                 .await?;
         }
         LinkState::Mirroring | LinkState::Paused => {
+            let described = source.describe(name, None).await?;
             // A coordinator with stale metadata must not cancel a later attempt.
-            if let Some(attempt) =
-                source.describe(name, None).await?.draining_for.filter(|attempt| *attempt < link.since)
-            {
+            if let Some(attempt) = described.draining_for.filter(|attempt| *attempt < link.since) {
                 source.alter(name, MirrorChange::Reopen(attempt)).await?;
             }
+            adopt_epoch(mirror, &described).await?;
         }
         _ => {}
     }
     Ok(Outcome::default())
 }
 
-async fn switch_over(mirror: &Mirror<'_>) -> Result<Outcome> {
-    let Mirror { node, name, link, .. } = *mirror;
-    let source = mirror.source.as_highwater().expect("the caller has checked the protocol");
-    let drained = hand_over(mirror)?;
-    source.alter(name, MirrorChange::Drain(drained.clone())).await?;
-
-    // The drained topics have their final settings and partitions now.
-    let outcome = topics::copy(mirror).await?;
-    if !outcome.problems.is_empty() || hand_over(mirror)?.topics != drained.topics {
-        return Ok(outcome);
+/// Learns of the promotions before this mirror was created, so that its own promotion is the latest.
+pub(crate) async fn adopt_epoch(mirror: &Mirror<'_>, source: &MirrorSource) -> Result<()> {
+    let own = mirror.node.metadata().mirrors.links.get(mirror.name).map(|link| (link.state, link.epoch));
+    if own.is_some_and(|(state, epoch)| state == LinkState::Mirroring && epoch < source.epoch)
+        && mirror.node.can_rejoin()
+    {
+        mirror.node.edit(mirror.name, MirrorEdit::AdoptEpoch(source.epoch)).await?;
     }
-    let status = status::gather(node, name).await?;
-    let metadata = node.metadata();
-    let is_drained = |name: &str, partitions: usize| {
-        let is_copied = |topic: &MirroredTopic| topic.partitions.iter().all(|it| it.drained_for == Some(link.since));
-        status.topics.iter().any(|topic| topic.name == name && topic.partitions.len() == partitions && is_copied(topic))
-    };
-    let attached =
-        metadata.mirrors.attached_to(name).filter_map(|(id, _)| metadata.name_of(id).zip(metadata.topic(id)));
-    let waiting: Vec<_> = attached
-        .filter(|(name, topic)| !is_drained(name.as_str(), topic.partitions.len()))
-        .map(|(name, _)| name)
-        .collect();
-    if !waiting.is_empty() && !MirrorBug::PromotedBeforeDrained.is_injected() {
-        let note = format!("waiting for the last records, open transactions and leased jobs of: {}", list(waiting));
-        return Ok(Outcome { problems: Vec::new(), notes: vec![note] });
-    }
-
-    copy_final_state(mirror).await?;
-    node.edit(name, MirrorEdit::SetState(LinkState::Promoted { is_forced: false, is_reversed: false }, link.since))
-        .await?;
-    Ok(Outcome::default())
+    Ok(())
 }
 
-/// Copies the group offsets and the users for the last time before a promotion.
-pub(crate) async fn copy_final_state(mirror: &Mirror<'_>) -> Result<Outcome> {
+/// Copies the users, and the group offsets in these topics or in all, for the last time before a promotion.
+pub(crate) async fn copy_final_state(mirror: &Mirror<'_>, topics: &[TopicName]) -> Result<Outcome> {
     // This raises the metadata's version, so that no offsets that were read earlier can replace the final ones.
     mirror.node.edit(mirror.name, MirrorEdit::Acknowledge(0)).await?;
     security::Copier::default().copy(mirror).await?;
-    groups::Copier::default().copy(mirror, true).await
+    groups::copy_final(mirror, topics).await
 }
 
 /// Returns the config of the mirror that the source becomes.
@@ -96,7 +72,7 @@ pub(crate) fn reversed(config: &MirrorConfig) -> Result<MirrorConfig> {
     Ok(reversed)
 }
 
-fn hand_over(mirror: &Mirror<'_>) -> Result<HandOver> {
+pub(super) fn hand_over(mirror: &Mirror<'_>) -> Result<HandOver> {
     let metadata = mirror.node.metadata();
     let topics = metadata.mirrors.attached_to(mirror.name).map(|(id, linked)| (linked.source_id, id)).collect();
     Ok(HandOver {
@@ -104,5 +80,6 @@ fn hand_over(mirror: &Mirror<'_>) -> Result<HandOver> {
         epoch: mirror.link.epoch,
         attempt: mirror.link.since,
         topics,
+        ..HandOver::default()
     })
 }

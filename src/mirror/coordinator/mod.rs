@@ -2,18 +2,21 @@
 
 pub(crate) mod groups;
 pub(crate) mod hand_over;
+pub(crate) mod own_offsets;
 pub(crate) mod security;
 pub(crate) mod side_topics;
+pub(crate) mod switchover;
 pub(crate) mod topics;
 
 use crate::{
     Node, POLL_INTERVAL,
     error::{Error, Result},
+    recovery_point::RecoveryPoint,
     source::Source,
     status::Outcome,
     tasks::Tasks,
 };
-use futures_util::future::join5;
+use futures_util::future::{join, join3, join4};
 use highwater_broker::controller::machine::{Link, LinkState};
 use highwater_protocol::{api::MirrorState, clock};
 use highwater_util::{Backoff, retry};
@@ -37,6 +40,10 @@ pub(crate) struct Mirror<'a> {
 }
 
 pub(crate) async fn run(node: &Node) {
+    join(coordinate_mirrors(node), side_topics::finish_rejoins(node)).await;
+}
+
+async fn coordinate_mirrors(node: &Node) {
     let controller = &node.service.controller;
     let mut tasks = Tasks::new();
     loop {
@@ -56,48 +63,74 @@ pub(crate) async fn run(node: &Node) {
 fn has_work(link: &Link) -> bool {
     match MirrorState::from(link.state) {
         MirrorState::Mirroring | MirrorState::SwitchingOver | MirrorState::Promoted => true,
+        MirrorState::Draining => link.timeout_ms > 0,
         MirrorState::Paused => link.config.reverse.is_some(),
         _ => false,
     }
 }
 
 async fn coordinate(node: &Node, name: String) {
-    const CONNECT: &str = "connect to the source";
     node.findings.forget(|mirror| mirror == name);
     let Some(link) = node.metadata().mirrors.links.get(&name).cloned() else { return };
-    let is_watching = MirrorState::from(link.state) == MirrorState::Promoted && link.config.reverse.is_none();
-    let backoff = Backoff::constant(if is_watching { WATCH_INTERVAL } else { GROUPS_INTERVAL });
-    let report = |error: &Error| {
-        if !is_watching {
-            node.findings.record(&name, CONNECT, Err(error.clone()));
-        }
-        true
-    };
-    let Ok(source) = retry(backoff, report, || Source::connect(node, &link.config.source)).await else { return };
-    node.findings.record(&name, CONNECT, Ok(Outcome::default()));
+    match link.state {
+        LinkState::SwitchingOver => return switchover::run(node, &name, &link).await,
+        LinkState::Draining(attempt) => return switchover::expire_drain(node, &name, &link, attempt).await,
+        _ => {}
+    }
 
+    let Some(source) = connect(node, &name, &link).await else { return };
     let mirror = Mirror { node, name: &name, link: &link, source: &source };
-    if is_watching {
+    if is_watching(&link) {
         return mirror.repeat("watch the source", WATCH_INTERVAL, async || Ok(topics::watch(&mirror).await)).await;
     }
     if link.state != LinkState::Mirroring {
         return mirror.repeat("hand over", HAND_OVER_INTERVAL, async || hand_over::step(&mirror).await).await;
     }
 
-    let (mut groups, mut security) = (groups::Copier::default(), security::Copier::default());
-    join5(
+    join3(
         mirror.repeat("reopen the source", TOPICS_INTERVAL, async || hand_over::step(&mirror).await),
-        mirror.repeat("copy the topics", TOPICS_INTERVAL, async || topics::copy(&mirror).await),
-        mirror.repeat("copy the group offsets", GROUPS_INTERVAL, async || groups.copy(&mirror, false).await),
-        mirror.repeat("copy the users and ACLs", SECURITY_INTERVAL, async || security.copy(&mirror).await),
         mirror.repeat("set aside unmirrored records", GROUPS_INTERVAL, async || {
             side_topics::after_failover(&mirror).await
         }),
+        mirror.copy_state(),
     )
     .await;
 }
 
+/// Whether the source of a promoted mirror is only checked for new records. It is expected to go away.
+fn is_watching(link: &Link) -> bool {
+    MirrorState::from(link.state) == MirrorState::Promoted && link.config.reverse.is_none()
+}
+
+async fn connect(node: &Node, name: &str, link: &Link) -> Option<Source> {
+    const CONNECT: &str = "connect to the source";
+    let backoff = Backoff::constant(if is_watching(link) { WATCH_INTERVAL } else { GROUPS_INTERVAL });
+    let report = |error: &Error| {
+        if !is_watching(link) {
+            node.findings.record(name, CONNECT, Err(error.clone()));
+        }
+        true
+    };
+    let source = retry(backoff, report, || Source::connect(node, &link.config.source)).await.ok()?;
+    node.findings.record(name, CONNECT, Ok(Outcome::default()));
+    Some(source)
+}
+
 impl Mirror<'_> {
+    /// Keeps copying everything that the followers do not. Never returns.
+    async fn copy_state(&self) {
+        let (mut groups, mut security) = (groups::Copier::default(), security::Copier::default());
+        let mut point = RecoveryPoint::default();
+        join4(
+            self.repeat("copy the topics", TOPICS_INTERVAL, async || topics::copy(self).await),
+            self.repeat("copy the group offsets", GROUPS_INTERVAL, async || groups.copy(self).await),
+            self.repeat("copy the users and ACLs", SECURITY_INTERVAL, async || security.copy(self).await),
+            // The other jobs report a source that fails.
+            self.repeat("measure the lag", TOPICS_INTERVAL, async || Ok(point.advance(self).await.unwrap_or_default())),
+        )
+        .await;
+    }
+
     async fn repeat(&self, job: &'static str, interval: Duration, mut round: impl AsyncFnMut() -> Result<Outcome>) {
         let mut previous = Duration::ZERO;
         let pause = Cell::new(interval);

@@ -47,7 +47,7 @@ pub(crate) async fn copy(mirror: &Mirror<'_>) -> Result<Outcome> {
     transient_error.map_or(Ok(outcome), Err)
 }
 
-/// Reports the topics of a former primary that the new one lacks: they are still writable, and deliver their jobs.
+/// Reports the topics of a former primary that the new one lacks. Below feature level 5, they are still writable.
 fn find_leftovers(mirror: &Mirror<'_>, surveyed: &[Surveyed]) -> Option<String> {
     let (metadata, config) = (mirror.node.metadata(), &mirror.link.config);
     let former: Vec<_> = metadata.mirrors.attached_to(mirror.name).filter(|(_, linked)| linked.was_primary).collect();
@@ -55,15 +55,22 @@ fn find_leftovers(mirror: &Mirror<'_>, surveyed: &[Surveyed]) -> Option<String> 
     let schedules: BTreeSet<_> = schedules.filter(|name| !config.excludes(name.as_str())).collect();
     let at_source: BTreeSet<_> = surveyed.iter().map(|it| it.topic.name.as_str()).collect();
 
-    let is_left = |(name, id): &(&TopicName, TopicId)| {
-        (config.selects(name.as_str()) || schedules.contains(*name))
-            && !(name.is_reserved() || at_source.contains(name.as_str()) || metadata.mirrors.topics.contains_key(id))
+    let is_left = |(name, id): &(&TopicName, TopicId)| match metadata.mirrors.topics.get(id) {
+        Some(linked) => {
+            linked.link == mirror.name && linked.detached.is_none() && linked.source_id == TopicId::default()
+        }
+        None => (config.selects(name.as_str()) || schedules.contains(*name)) && !name.is_reserved(),
     };
-    let names =
-        list(metadata.topics.iter().map(|(name, topic)| (name, topic.id)).filter(is_left).map(|(name, _)| name));
-    let advice = "recover their records and delete them, or exclude them with `highwater mirror alter`";
+    let own = metadata.topics.iter().map(|(name, topic)| (name, topic.id));
+    let names = list(own.filter(is_left).map(|(name, _)| name).filter(|name| !at_source.contains(name.as_str())));
     let is_due = !former.is_empty() && !names.is_empty() && mirror.link.state == LinkState::Mirroring;
-    is_due.then(|| format!("the primary lacks these topics, which are still writable here; {advice}: {names}"))
+    is_due.then(|| {
+        format!(
+            "the primary lacks these topics; recover their records and delete them, or keep them for this cluster with \
+             `highwater mirror {}`: {names}",
+            if mirror.link.was_primary { "promote --topics --force" } else { "alter --exclude" }
+        )
+    })
 }
 
 /// Reports the topics and partitions that the source has got since a promotion. The followers watch the others.
@@ -116,7 +123,7 @@ fn longer_retention(metadata: &Metadata, topic: &str, defaults: &BTreeMap<String
 }
 
 /// Returns the topics that match the patterns or are mirrored already, with their schedules and dead-letter topics.
-fn select(mirror: &Mirror<'_>, metadata: &Metadata, listed: Vec<Topic>) -> Vec<Topic> {
+pub(crate) fn select(mirror: &Mirror<'_>, metadata: &Metadata, listed: Vec<Topic>) -> Vec<Topic> {
     let config = &mirror.link.config;
     let own: BTreeMap<_, _> = metadata
         .mirrors
@@ -190,7 +197,7 @@ fn plan(mirror: &Mirror<'_>, metadata: &Metadata, topic: &Topic) -> Result<Optio
     Ok(Some(MirrorEdit::FollowTopic(FollowTopic { id: existing.id, settings, checksum, partitions, avoid })))
 }
 
-fn avoided_nodes(mirror: &Mirror<'_>, replication_factor: u32) -> BTreeSet<NodeId> {
+pub(super) fn avoided_nodes(mirror: &Mirror<'_>, replication_factor: u32) -> BTreeSet<NodeId> {
     let service = &mirror.node.service;
     let facts = Facts::from_reports(&service.controller, &service.peer_client.live_peers());
     nodes_to_avoid(&service.controller.metadata(), &facts, replication_factor)

@@ -1,8 +1,9 @@
 //! The loop that fetches a mirror's partitions from one node of the source.
 
 use super::{
-    FETCHED_BYTES_MAX, Follower, Link, RETRY_BACKOFF, STALL_TIMEOUT,
+    FETCHED_BYTES_MAX, Follower, Link, Origin, RETRY_BACKOFF, STALL_TIMEOUT,
     batches::{self, Converted},
+    history, markers,
 };
 use crate::{
     POLL_INTERVAL,
@@ -51,7 +52,8 @@ pub(super) async fn run(link: &Link<'_>, leader: u32) {
             continue;
         }
 
-        let wait_ms = if followers.iter().all(|follower| follower.progress().has_started) { LONG_POLL_MS } else { 0 };
+        let is_urgent = |follower: &Rc<Follower>| !follower.progress().has_started || follower.is_switching_over();
+        let wait_ms = if followers.iter().any(is_urgent) { 0 } else { LONG_POLL_MS };
         let request = Fetch { leader, wanted: &wanted, bytes_max, wait_ms };
         let response = run_during(&mut appends, link.fetch(&followers, request), drop).await;
         link_bytes_max = response
@@ -99,7 +101,8 @@ fn fit_to_link(bytes_max: u32, bytes: usize, elapsed: Duration) -> u32 {
 impl Link<'_> {
     /// Returns the throttle in bytes per second.
     fn rate(&self) -> Option<u64> {
-        self.node.metadata().mirrors.links.get(&self.name).map(|link| link.config.throttle).filter(|rate| *rate > 0)
+        let rate = self.node.metadata().mirrors.links.get(&self.name)?.config.throttle;
+        (rate > 0 && self.origin == Origin::Source).then_some(rate)
     }
 
     fn fetch_bytes_max(&self) -> u32 {
@@ -144,9 +147,35 @@ impl Link<'_> {
         due.take(limits::PARTITIONS_PER_SESSION_MAX as usize).unzip()
     }
 
+    /// Changes a partition's records to those that its log is to get. Returns `false` if it is to ignore the response.
+    async fn prepare(
+        &self,
+        follower: &Follower,
+        wanted: &FetchPartition,
+        fetched: &mut FetchedPartition,
+    ) -> Result<bool> {
+        let Some(shared_end) = follower.shared_end else {
+            return markers::restore(follower, &self.source, wanted, fetched).await;
+        };
+        let is_usable = history::keep_shared(fetched, wanted.position.offset, shared_end);
+        follower.fetches.borrow_mut().is_history_exhausted |= !is_usable;
+        Ok(is_usable)
+    }
+
     async fn fetch(&self, followers: &[Rc<Follower>], request: Fetch<'_>) -> Result<Response> {
-        let Fetched { partitions, permit } = self.source.fetch(request).await?;
+        let Fetched { mut partitions, permit } = self.source.fetch(request).await?;
         let bytes = partitions.iter().flatten().map(|fetched| fetched.records.len()).sum();
+        for ((fetched, follower), wanted) in partitions.iter_mut().zip(followers).zip(request.wanted) {
+            if let Ok(received) = fetched.as_mut()
+                && !received.is_omitted
+            {
+                match self.prepare(follower, wanted, received).await {
+                    Ok(true) => {}
+                    Ok(false) => *received = FetchedPartition { is_omitted: true, ..FetchedPartition::default() },
+                    Err(error) => *fetched = Err(error),
+                }
+            }
+        }
 
         let inputs = partitions.into_iter().zip(followers).zip(request.wanted).map(|((fetched, follower), wanted)| {
             fetched.map(|fetched| (follower.compaction(self.node, &self.source, &fetched), fetched, wanted.position))

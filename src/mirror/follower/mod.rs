@@ -1,6 +1,7 @@
 //! Copies the records of the mirrored partitions that this node leads.
 //!
 //! Each mirror has one task that finds the partitions' leaders at the source, and one fetch loop for each of those.
+//! A second such task copies from its side topics, with this cluster as the source.
 //!
 //! **Invariant:** memory does not depend on the backlog. A loop holds two responses: one is appended while the next is
 //! fetched. The loops of a node share [`FETCHED_BYTES_MAX`].
@@ -8,8 +9,12 @@
 mod ages;
 mod batches;
 mod fetch_loop;
+mod history;
+mod markers;
 mod partition;
+mod progress;
 mod queues;
+mod recency;
 mod report;
 
 pub(crate) use partition::Follower;
@@ -21,7 +26,7 @@ use crate::{
     source::{Leader, Source, Topic},
     tasks::Tasks,
 };
-use futures_util::future::join;
+use futures_util::future::join3;
 use highwater_broker::controller::machine::Metadata;
 use highwater_protocol::{
     api::MirrorState,
@@ -47,8 +52,21 @@ const RETRY_BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(5
 #[derive(Default)]
 pub(crate) struct Followers {
     by_partition: RefCell<BTreeMap<TopicPartition, Rc<Follower>>>,
-    /// The number of fetch loops of each mirror.
-    loops: RefCell<BTreeMap<String, usize>>,
+    /// The number of fetch loops of each task.
+    loops: RefCell<BTreeMap<(String, Origin), usize>>,
+}
+
+/// Where the followers of one task fetch from.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    Source,
+    SideTopics,
+}
+
+impl Follower {
+    fn origin(&self) -> Origin {
+        if self.shared_end.is_some() { Origin::SideTopics } else { Origin::Source }
+    }
 }
 
 impl Followers {
@@ -57,9 +75,10 @@ impl Followers {
     }
 
     /// Returns the followers of a mirror that have something to fetch.
-    fn active(&self, metadata: &Metadata, link: &str) -> Vec<Rc<Follower>> {
+    fn active(&self, metadata: &Metadata, link: &str, origin: Origin) -> Vec<Rc<Follower>> {
         let all = self.by_partition.borrow();
-        all.values().filter(|follower| follower.link == link && follower.is_active(metadata)).cloned().collect()
+        let own = all.values().filter(|follower| follower.link == link && follower.origin() == origin);
+        own.filter(|follower| follower.is_active(metadata)).cloned().collect()
     }
 
     /// Creates a follower for each new leadership or role, and drops the others.
@@ -73,8 +92,7 @@ impl Followers {
             let (linked, _) = metadata.mirrors.find(partition.topic)?;
             let state = metadata.mirrors.state_of(partition.topic)?;
             let is_current = |follower: &Rc<Follower>| follower.is_current(&handle, linked, state);
-            let new =
-                || Some(Rc::new(Follower::new(handle.clone(), metadata.name_of(partition.topic)?, linked, state)));
+            let new = || Follower::new(handle.clone(), metadata).map(Rc::new);
             Some((partition, before.remove(&partition).filter(is_current).or_else(new)?))
         });
         self.by_partition.replace(followers.collect());
@@ -86,18 +104,18 @@ pub(crate) async fn run(node: &Node) {
     loop {
         let metadata = node.metadata();
         node.followers.update(node, &metadata);
-        let mut active = BTreeSet::new();
-        for follower in node.followers.all().iter().filter(|follower| follower.is_active(&metadata)) {
-            if !active.contains(&follower.link) {
-                active.insert(follower.link.clone());
-            }
-        }
-        node.followers.loops.borrow_mut().retain(|link, _| active.contains(link));
+        let followers = node.followers.all();
+        let active = followers.iter().filter(|follower| follower.is_active(&metadata));
+        let active = BTreeSet::from_iter(active.map(|follower| (follower.link.as_str(), follower.origin())));
+        node.followers.loops.borrow_mut().retain(|(link, origin), _| active.contains(&(link.as_str(), *origin)));
 
-        let sources = metadata.mirrors.links.iter().filter(|(name, _)| active.contains(*name));
-        links.set(sources.map(|(name, link)| (name.clone(), link.config.source.clone())).collect(), |(name, url)| {
-            crate::source::reload::until_reloaded(node, name.clone(), follow(node, name, url))
+        let with_url = |(name, origin): (&str, Origin)| {
+            Some((name.to_owned(), origin, metadata.mirrors.links.get(name)?.config.source.clone()))
+        };
+        links.set(active.into_iter().filter_map(with_url).collect(), |(name, origin, url)| {
+            crate::source::reload::until_reloaded(node, name.clone(), follow(node, name, origin, url))
         });
+        drop(followers);
         links.run_during(tokio::time::sleep(POLL_INTERVAL)).await;
     }
 }
@@ -109,6 +127,7 @@ type Route = (Rc<Follower>, Leader);
 struct Link<'a> {
     node: &'a Node,
     name: String,
+    origin: Origin,
     source: Source,
     /// The source's topics, by name.
     topics: RefCell<Option<BTreeMap<String, Topic>>>,
@@ -120,16 +139,24 @@ struct Link<'a> {
     throttled_until: Cell<(Instant, Option<u64>)>,
 }
 
-async fn follow(node: &Node, name: String, url: String) {
+async fn follow(node: &Node, name: String, origin: Origin, url: String) {
     let report = |error: &Error| {
-        node.followers.active(&node.metadata(), &name).iter().for_each(|follower| follower.fail(error.clone()));
+        let followers = node.followers.active(&node.metadata(), &name, origin);
+        followers.iter().for_each(|follower| follower.fail(error.clone()));
         true
     };
-    let Ok(source) = retry(RETRY_BACKOFF, report, || Source::connect(node, &url)).await else { return };
+    let connect = || async {
+        match origin {
+            Origin::Source => Source::connect(node, &url).await,
+            Origin::SideTopics => Source::local(node).await,
+        }
+    };
+    let Ok(source) = retry(RETRY_BACKOFF, report, connect).await else { return };
 
     let link = &Link {
         node,
         name,
+        origin,
         source,
         topics: RefCell::default(),
         routes: RefCell::default(),
@@ -144,10 +171,14 @@ async fn follow(node: &Node, name: String, url: String) {
             loops.run_during(tokio::time::sleep(POLL_INTERVAL)).await;
         }
     };
-    join(link.look_up_leaders(), fetch).await;
+    join3(link.look_up_leaders(), fetch, progress::run(link)).await;
 }
 
 impl Link<'_> {
+    fn followers(&self, metadata: &Metadata) -> Vec<Rc<Follower>> {
+        self.node.followers.active(metadata, &self.name, self.origin)
+    }
+
     async fn look_up_leaders(&self) {
         let mut backoff = RETRY_BACKOFF;
         loop {
@@ -161,7 +192,7 @@ impl Link<'_> {
                 }
                 Err(error) => {
                     self.needs_lookup.set(true);
-                    self.node.followers.active(&metadata, &self.name).iter().for_each(|it| it.explain_stall(&error));
+                    self.followers(&metadata).iter().for_each(|it| it.explain_stall(&error));
                 }
             }
 
@@ -178,8 +209,8 @@ impl Link<'_> {
     fn route(&self) {
         let Some(topics) = &*self.topics.borrow() else { return };
         let mut routes = BTreeMap::<_, Vec<_>>::new();
-        for follower in self.node.followers.active(&self.node.metadata(), &self.name) {
-            let (topic, partition) = (topics.get(follower.name.as_str()), follower.handle.partition().partition);
+        for follower in self.followers(&self.node.metadata()) {
+            let (topic, partition) = (topics.get(follower.source_name.as_str()), follower.handle.partition().partition);
             let is_missing = |it: &Topic| {
                 it.id == follower.source_id && it.error.is_none() && it.leaders.len() <= partition as usize
             };
@@ -192,7 +223,7 @@ impl Link<'_> {
                 }
             }
         }
-        self.node.followers.loops.borrow_mut().insert(self.name.clone(), routes.len());
+        self.node.followers.loops.borrow_mut().insert((self.name.clone(), self.origin), routes.len());
         self.routes.replace(routes);
     }
 }

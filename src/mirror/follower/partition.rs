@@ -9,10 +9,12 @@ use super::{
     ages::{self, AgeCopy},
     batches::{Compaction, Converted},
     fetch_loop::APPEND_WAIT_MAX,
+    progress::LogStartCopy,
     queues::QueueCopy,
+    recency::Recency,
 };
 use crate::{
-    Node,
+    Node, SWITCHOVER_POLL_INTERVAL,
     error::{Error, Result},
     source::{FetchPartition, FetchedPartition, Leader, Position, Source},
 };
@@ -20,7 +22,7 @@ use highwater_broker::{
     controller::machine::{LinkedTopic, Metadata},
     partition::{
         Handle,
-        machine::{MirrorProgress, MirrorRole, MirrorStep, Trim},
+        machine::{MirrorProgress, MirrorRole, MirrorStep},
     },
 };
 use highwater_protocol::{
@@ -49,9 +51,13 @@ pub(crate) struct Follower {
     pub(crate) handle: Handle,
     pub(crate) link: String,
     pub(crate) name: TopicName,
+    /// The topic that is fetched: the one at the source, or else the side topic.
+    pub(super) source_name: TopicName,
     pub(super) source_id: TopicId,
+    /// Where the records end that are copied from the side topic, as long as any partition is at that.
+    pub(super) shared_end: Option<u64>,
     pub(super) was_primary: bool,
-    /// The topic's state. A follower is replaced when it changes.
+    /// The topic's state, or `Mirroring` while it is copied from its side topic. A follower is replaced when it changes.
     pub(super) state: MirrorState,
     pub(super) leader_epoch: u64,
     pub(super) created_at: Instant,
@@ -64,6 +70,8 @@ pub(super) struct Fetches {
     /// The end of the log once the append in flight is complete.
     expected_end: Option<Position>,
     appending_since: Option<Instant>,
+    /// Whether that append has only records that the source has compacted.
+    pub(super) is_appending_compacted: bool,
     /// The earliest time of the next fetch.
     due_at: Option<Instant>,
     /// When the source last sent records.
@@ -79,8 +87,14 @@ pub(super) struct Fetches {
     pub(super) sealed_for: Option<u64>,
     /// Whether the source has the topic, but not this partition.
     pub(super) is_missing_at_source: bool,
+    /// Whether the side topic cannot supply further records.
+    pub(super) is_history_exhausted: bool,
     pub(super) error: Option<Error>,
+    /// The age of the records below the high watermark, and of those below the last stable offset.
+    pub(super) copied: Recency,
+    pub(super) decided: Recency,
     pub(super) queues: QueueCopy,
+    pub(super) log_start: LogStartCopy,
     ages: AgeCopy,
 }
 
@@ -98,24 +112,40 @@ impl Drop for Appending {
     }
 }
 
+/// Returns the topic from which a linked topic in this state is copied, and the state of its followers.
+fn origin(linked: &LinkedTopic, state: MirrorState) -> (TopicId, MirrorState) {
+    linked.history.as_ref().map_or((linked.source_id, state), |history| (history.side_topic, MirrorState::Mirroring))
+}
+
 impl Follower {
-    pub(super) fn new(handle: Handle, name: &TopicName, linked: &LinkedTopic, state: MirrorState) -> Self {
-        Self {
+    pub(super) fn new(handle: Handle, metadata: &Metadata) -> Option<Self> {
+        let TopicPartition { topic, partition } = handle.partition();
+        let (linked, name) = (metadata.mirrors.topics.get(&topic)?, metadata.name_of(topic)?);
+        let (source_id, state) = origin(linked, metadata.mirrors.state_of(topic)?);
+        let history = linked.history.as_ref();
+        Some(Self {
             link: linked.link.clone(),
             name: name.clone(),
-            source_id: linked.source_id,
+            source_name: history.and_then(|history| metadata.name_of(history.side_topic)).unwrap_or(name).clone(),
+            source_id,
+            shared_end: history.map(|history| history.ends.get(partition as usize).copied().unwrap_or(0)),
             was_primary: linked.was_primary,
             state,
             leader_epoch: handle.watermarks().epoch,
             created_at: clock::now(),
             fetches: RefCell::default(),
             handle,
-        }
+        })
     }
 
     pub(super) fn is_current(&self, handle: &Handle, linked: &LinkedTopic, state: MirrorState) -> bool {
         (self.handle.replica(), self.leader_epoch) == (handle.replica(), handle.watermarks().epoch)
-            && (&self.link, self.source_id, self.state) == (&linked.link, linked.source_id, state)
+            && self.link == linked.link
+            && (self.source_id, self.state) == origin(linked, state)
+    }
+
+    pub(super) fn is_switching_over(&self) -> bool {
+        self.state == MirrorState::SwitchingOver
     }
 
     pub(super) fn progress(&self) -> Arc<MirrorProgress> {
@@ -131,6 +161,7 @@ impl Follower {
                 progress.role == MirrorRole::Mirror
                     && progress.diverged_at.is_none()
                     && progress.version <= metadata.version
+                    && !self.has_history(&self.fetches.borrow(), metadata)
             }
             MirrorState::Promoted => progress.role == MirrorRole::Primary && progress.has_started,
             _ => false,
@@ -167,15 +198,20 @@ impl Follower {
         }
 
         let progress = self.progress();
+        let position = self.end(&fetches);
+        if self.shared_end.is_some_and(|end| fetches.is_history_exhausted || position.offset >= end) {
+            return None;
+        }
+
+        let interval = if self.is_switching_over() { SWITCHOVER_POLL_INTERVAL } else { COMPARISON_INTERVAL };
         let mut request = FetchPartition {
-            name: self.name.clone(),
+            name: self.source_name.clone(),
             partition: TopicPartition { topic: self.source_id, partition: self.handle.partition().partition },
             leader,
-            position: self.end(&fetches),
+            position,
             bytes_max,
-            wants_comparison: !progress.has_started
-                || fetches.compared_at.is_none_or(|at| now >= at + COMPARISON_INTERVAL),
-            queues_checksum: fetches.queues.checksum_to_send(),
+            wants_comparison: !progress.has_started || fetches.compared_at.is_none_or(|at| now >= at + interval),
+            queues_checksum: fetches.queues.checksum_to_send().filter(|_| self.shared_end.is_none()),
         };
         if self.state == MirrorState::Promoted {
             fetches.due_at = Some(now + WATCH_INTERVAL);
@@ -187,7 +223,9 @@ impl Follower {
 
     pub(super) fn compaction(&self, node: &Node, source: &Source, fetched: &FetchedPartition) -> Compaction {
         let metadata = node.metadata();
-        let settings = metadata.topic(self.handle.partition().topic).and_then(|topic| topic.settings.compaction());
+        // A side topic is not compacted any further.
+        let topic = metadata.topic(self.handle.partition().topic).filter(|_| self.shared_end.is_none());
+        let settings = topic.and_then(|topic| topic.settings.compaction());
         let kept_ms = settings.map(|settings| settings.delete_retention_ms);
         let (markers_kept_ms, markers_kept_below) = match source {
             Source::Kafka(_) => (kept_ms.map(|ms| ms.max(MARKERS_KEPT_MS_MIN)), u64::MAX),
@@ -220,17 +258,24 @@ impl Follower {
         }
 
         let now = clock::now();
-        let has_new_queues = fetched.comparison.as_mut().is_some_and(|comparison| fetches.queues.observe(comparison));
+        let has_new_queues =
+            fetched.comparison.as_mut().is_some_and(|comparison| fetches.queues.observe(comparison, now));
         if fetches.source_end.replace(fetched.end) != Some(fetched.end) || has_new_queues {
             fetches.changed_at = Some(now);
         }
         if let Some(comparison) =
-            fetched.comparison.as_ref().filter(|it| it.queues_checksum.is_some() || fetches.queues.is_waiting())
+            fetched.comparison.as_ref().filter(|it| it.queues_checksum.is_some() || fetches.queues.read_at().is_some())
         {
             (fetches.compared_at, fetches.sealed_for) = (Some(started), comparison.sealed_for);
         }
 
-        let Converted { mut commands, end, error, timestamps } = match self.first_step(from.offset, &fetched) {
+        let first_step = self.first_step(node, from.offset, &fetched);
+        let is_comparable = !matches!(first_step, Err(_) | Ok(Some((MirrorStep::Diverge(_), _))));
+        if is_comparable && self.shared_end.is_none() {
+            self.observe_extent(&mut fetches, &fetched, started);
+        }
+
+        let Converted { mut commands, end, error, timestamps } = match first_step {
             Ok(Some((step, offset))) => {
                 let end = Position { offset, epoch: from.epoch.filter(|_| offset == from.offset) };
                 // The fetch must not count as a success before the partition shows that it has diverged.
@@ -249,27 +294,37 @@ impl Follower {
             fetches.served_at = Some(now);
         }
 
-        // A trim cannot be undone, and Kafka's responses have no checksum, so two of them must agree.
-        let previous_start = std::mem::replace(&mut fetches.source_start, fetched.log_start);
-        let log_start =
-            if fetched.comparison.is_some() { fetched.log_start } else { previous_start.min(fetched.log_start) };
-        let has_upkeep = log_start > self.handle.watermarks().log_start || fetches.queues.is_waiting();
         let is_synced = end.offset >= fetched.end && self.is_sync_mark_due(node);
-        if commands.is_empty() && (error.is_some() || !(has_upkeep || is_synced)) {
+        if commands.is_empty() && (error.is_some() || !is_synced) {
             drop(fetches);
             self.finish(error, started);
             return None;
         }
 
         (fetches.expected_end, fetches.appending_since) = (Some(end), Some(now));
+        fetches.is_appending_compacted = fetched.comparison.is_some_and(|source| source.compacted_end >= end.offset);
         drop(fetches);
         let appending = Appending { follower: self, has_succeeded: false };
         Some(async move {
             let mut appending = appending;
-            let appended = appending.follower.append(node, commands, end.offset, log_start, is_synced).await;
+            let appended = appending.follower.append(commands, end.offset, is_synced).await;
             appending.has_succeeded = appended.is_ok();
             appending.follower.finish(appended.err().or(error), started);
         })
+    }
+
+    /// Takes the start and the end of the source's log from the response to a fetch that began at `started`.
+    fn observe_extent(&self, fetches: &mut Fetches, fetched: &FetchedPartition, started: Instant) {
+        let own = self.handle.watermarks();
+        fetches.copied.observe(fetched.end, started, own.high_watermark);
+        fetches.decided.observe(fetched.end, started, own.last_stable);
+
+        // A trim cannot be undone, and Kafka's responses have no checksum, so two of them must agree.
+        let previous_start = std::mem::replace(&mut fetches.source_start, fetched.log_start);
+        let log_start =
+            if fetched.comparison.is_some() { fetched.log_start } else { previous_start.min(fetched.log_start) };
+        fetches.log_start.observe(log_start, own.log_start, clock::now());
+        self.handle.set_source_log_start(log_start);
     }
 
     fn finish(&self, error: Option<Error>, started: Instant) {
@@ -283,16 +338,11 @@ impl Follower {
     }
 
     /// Returns the step that has to come before any record, with the end of the log after it.
-    fn first_step(&self, end: u64, fetched: &FetchedPartition) -> Result<Option<(MirrorStep, u64)>> {
+    fn first_step(&self, node: &Node, end: u64, fetched: &FetchedPartition) -> Result<Option<(MirrorStep, u64)>> {
         let has_started = self.progress().has_started;
         let mut divergence = fetched.divergence;
         if !has_started && end > 0 {
-            // A former primary shares the records below the offset at which its mirror was promoted.
-            let promoted_at = fetched.comparison.as_ref().map_or(Some(0), |comparison| comparison.promoted_at);
-            let promoted_at = promoted_at
-                .ok_or_else(|| Error::Unavailable("the source has not promoted the partition yet".into()))?;
-            let is_ahead = end > promoted_at && !MirrorBug::DivergenceIgnored.is_injected();
-            divergence = is_ahead.then_some(Divergence { epoch: None, offset: promoted_at });
+            divergence = self.compare_with_successor(node, end, fetched)?;
         }
 
         Ok(match divergence {
@@ -305,6 +355,24 @@ impl Follower {
         })
     }
 
+    /// Returns where the log of a former primary, which ends at `end`, begins to differ from that of the new one.
+    fn compare_with_successor(&self, node: &Node, end: u64, fetched: &FetchedPartition) -> Result<Option<Divergence>> {
+        let Some(comparison) = &fetched.comparison else { return Ok(Some(Divergence { epoch: None, offset: 0 })) };
+        let not_promoted = || Error::Unavailable("the source has not promoted the partition yet".into());
+        let mut shared_end = comparison.promoted_at.ok_or_else(not_promoted)?;
+        if comparison.is_uncompared {
+            // It may still have records that this cluster lacked at its own promotion.
+            shared_end = shared_end.min(self.progress().promoted_at);
+        }
+
+        // The tombstones for the shared records may be gone since.
+        let topic = self.handle.partition().topic;
+        let compaction = node.service.controller.with_metadata(|metadata| metadata.topic(topic)?.settings.compaction());
+        let offset = if compaction.is_some() && comparison.compacted_end > shared_end { 0 } else { shared_end };
+        let is_ahead = end > shared_end && !MirrorBug::DivergenceIgnored.is_injected();
+        Ok(is_ahead.then_some(Divergence { epoch: None, offset }))
+    }
+
     /// Whether the log should record that it is up to date, so that later gaps are known to hide no tombstones.
     fn is_sync_mark_due(&self, node: &Node) -> bool {
         let topic = self.handle.partition().topic;
@@ -313,35 +381,11 @@ impl Follower {
         interval_ms.is_some_and(|ms| node.service.env.now_ms().saturating_sub(self.progress().synced_ms) >= ms)
     }
 
-    async fn append(
-        &self,
-        node: &Node,
-        mut commands: Vec<Command>,
-        end: u64,
-        log_start: u64,
-        is_synced: bool,
-    ) -> Result<()> {
+    async fn append(&self, mut commands: Vec<Command>, end: u64, is_synced: bool) -> Result<()> {
         commands.extend(is_synced.then(|| MirrorStep::Synced.command()));
-        if !commands.is_empty() {
-            let actual = self.handle.append_mirrored(commands).await?;
-            if actual != end {
-                return Err(Error::local(format!("the partition has not taken the source's batch at offset {actual}")));
-            }
-        }
-
-        let metadata = node.metadata();
-        let Some(topic) = metadata.topic(self.handle.partition().topic) else { return Ok(()) };
-        let queues = self.fetches.borrow_mut().queues.take_step(end, &metadata, &topic.settings)?;
-        if let Some((step, checksum)) = queues {
-            self.handle.append_mirrored(vec![step.command()]).await?;
-            self.fetches.borrow_mut().queues.confirm(checksum);
-        }
-
-        if log_start.min(end) > self.handle.watermarks().log_start {
-            let offset = self.handle.first_held_offset((&self.name, &topic.settings), log_start.min(end)).await;
-            if offset > self.handle.watermarks().log_start {
-                self.handle.append_mirrored(vec![Trim { offset }.command()]).await?;
-            }
+        let actual = self.handle.append_mirrored(commands).await?;
+        if actual != end {
+            return Err(Error::local(format!("the partition has not taken the source's batch at offset {actual}")));
         }
         Ok(())
     }

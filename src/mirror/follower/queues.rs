@@ -2,7 +2,10 @@
 //!
 //! **Invariant:** a state is applied only once the log has all the records that it refers to.
 
-use crate::error::{Error, Result, printable};
+use crate::{
+    error::{Error, Result, printable},
+    recovery_point::RecoveryPoint,
+};
 use highwater_broker::{
     controller::machine::{Metadata, Settings},
     partition::machine::MirrorStep,
@@ -13,6 +16,7 @@ use highwater_protocol::{
     types::{GroupName, decode},
 };
 use highwater_util::MirrorBug;
+use tokio::time::Instant;
 
 /// The checksum of the state of a partition without queues.
 const NO_QUEUES: u32 = 0;
@@ -23,8 +27,15 @@ pub(super) struct QueueCopy {
     copied: u32,
     /// The checksum of the source's state, as last seen.
     at_source: u32,
-    /// A state that waits for the log to reach an offset, with its checksum.
-    waiting: Option<(u64, Vec<u8>, u32)>,
+    waiting: Option<Waiting>,
+}
+
+/// A state that waits for the recovery point, and for the log to reach `end`.
+struct Waiting {
+    state: Vec<u8>,
+    checksum: u32,
+    end: u64,
+    read_at: Instant,
 }
 
 impl QueueCopy {
@@ -32,21 +43,22 @@ impl QueueCopy {
         self.waiting.is_none().then_some(self.copied)
     }
 
-    pub(super) fn is_waiting(&self) -> bool {
-        self.waiting.is_some()
+    /// Returns when the state was read that waits, if there is one.
+    pub(super) fn read_at(&self) -> Option<Instant> {
+        self.waiting.as_ref().map(|waiting| waiting.read_at)
     }
 
     pub(super) fn is_current(&self) -> bool {
-        self.copied == self.at_source
+        self.copied == self.at_source && self.waiting.is_none()
     }
 
     /// Takes the state from a comparison. Returns whether it has changed at the source.
-    pub(super) fn observe(&mut self, comparison: &mut SourcePartition) -> bool {
+    pub(super) fn observe(&mut self, comparison: &mut SourcePartition, now: Instant) -> bool {
         let Some(checksum) = comparison.queues_checksum else { return false };
         if checksum == NO_QUEUES || MirrorBug::QueuesNotCopied.is_injected() {
             self.copied = checksum;
         } else if let Some(state) = comparison.queues.take().filter(|_| checksum != self.copied) {
-            self.waiting = Some((comparison.end, state.0, checksum));
+            self.waiting = Some(Waiting { state: state.0, checksum, end: comparison.end, read_at: now });
         }
         std::mem::replace(&mut self.at_source, checksum) != checksum
     }
@@ -54,11 +66,13 @@ impl QueueCopy {
     /// Returns the step that applies the waiting state to a log that ends at `end`, and the checksum to confirm then.
     pub(super) fn take_step(
         &mut self,
+        point: &RecoveryPoint,
         end: u64,
         metadata: &Metadata,
         settings: &Settings,
     ) -> Result<Option<(MirrorStep, u32)>> {
-        let Some((_, state, checksum)) = self.waiting.take_if(|(offset, ..)| *offset <= end) else { return Ok(None) };
+        let is_due = |waiting: &mut Waiting| waiting.end <= end && point.has_passed(waiting.read_at);
+        let Some(Waiting { state, checksum, .. }) = self.waiting.take_if(is_due) else { return Ok(None) };
         let cursors: Vec<(GroupName, QueueCursor)> = decode(&state).map_err(|error| {
             Error::Invalid(format!("the source's state of the work queues is malformed: {}", printable(error)))
         })?;

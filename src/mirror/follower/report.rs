@@ -1,7 +1,10 @@
 //! What a follower reports of its partition.
 
 use super::{Follower, partition::Fetches};
-use highwater_broker::partition::machine::{Loss, MirrorProgress, MirrorRole};
+use highwater_broker::{
+    controller::machine::Metadata,
+    partition::machine::{Loss, MirrorProgress, MirrorRole},
+};
 use highwater_protocol::{
     api::{MirrorState, MirroredPartition},
     clock, construct, limits,
@@ -15,27 +18,41 @@ pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Follower {
     /// Describes the partition, but for its open transactions. Losses up to `acknowledged_ms` are no problem.
-    pub(crate) fn report(&self, acknowledged_ms: u64) -> MirroredPartition {
+    pub(crate) fn report(&self, metadata: &Metadata, acknowledged_ms: u64) -> MirroredPartition {
         let (fetches, progress) = (self.fetches.borrow(), self.progress());
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let is_promoted =
             matches!(self.state, MirrorState::Promoted | MirrorState::Reversed) && progress.role == MirrorRole::Primary;
-        let end = if is_promoted { progress.promoted_at } else { self.handle.watermarks().high_watermark };
-
-        let is_complete = fetches.source_end == Some(end) && fetches.queues.is_current() && progress.has_started;
-        let unchanged = fetches.succeeded_at.zip(fetches.changed_at).filter(|_| fetches.queues.is_current());
-        construct!(MirroredPartition {
+        let watermarks = self.handle.watermarks();
+        let end = if is_promoted { progress.promoted_at } else { watermarks.high_watermark };
+        let own = construct!(MirroredPartition {
             partition: self.handle.partition().partition,
             leader_epoch: self.leader_epoch,
             end,
-            source_end: fetches.source_end,
-            fetched_ms_ago: fetches.succeeded_at.map(|at| millis(clock::now() - at)),
-            unchanged_ms: unchanged.map_or(0, |(succeeded_at, changed_at)| millis(succeeded_at - changed_at)),
             diverged_at: self.diverged_at(&fetches, &progress),
             lost: progress.losses.iter().map(|loss| (loss.from, loss.to)).collect(),
-            problem: self.problem(&fetches, &progress, acknowledged_ms),
+            problem: self
+                .problem(&fetches, &progress, acknowledged_ms)
+                .filter(|_| !self.has_history(&fetches, metadata)),
             is_writable: progress.role == MirrorRole::Primary && !self.state.is_mirror(),
+        });
+        if self.shared_end.is_some() {
+            // The source has aborted the transactions that are open here, and the side topic may have committed them.
+            let is_done = self.has_history(&fetches, metadata) || progress.diverged_at.is_some();
+            return construct!(MirroredPartition { recovered_to: is_done.then_some(watermarks.last_stable), ..own });
+        }
+
+        let ms_ago = |at: Instant| millis(clock::now() - at);
+        let is_complete = fetches.source_end == Some(end) && fetches.has_progress() && progress.has_started;
+        let unchanged = fetches.succeeded_at.zip(fetches.changed_at).filter(|_| fetches.has_progress());
+        construct!(MirroredPartition {
+            source_end: fetches.source_end,
+            fetched_ms_ago: fetches.succeeded_at.map(ms_ago),
+            unchanged_ms: unchanged.map_or(0, |(succeeded_at, changed_at)| millis(succeeded_at - changed_at)),
             drained_for: fetches.sealed_for.filter(|_| is_complete && progress.diverged_at.is_none()),
+            copied_ms_ago: fetches.copied.as_of(watermarks.high_watermark).map(ms_ago),
+            decided_ms_ago: fetches.decided.as_of(watermarks.last_stable).map(ms_ago),
+            ..own
         })
     }
 
@@ -47,9 +64,11 @@ impl Follower {
 
     /// A partition that a former primary added just before a failover differs from the source as a whole.
     fn diverged_at(&self, fetches: &Fetches, progress: &MirrorProgress) -> Option<u64> {
-        progress
-            .diverged_at
-            .or((self.was_primary && !progress.has_started && fetches.is_missing_at_source).then_some(0))
+        progress.diverged_at.or((self.was_primary
+            && !progress.has_started
+            && fetches.is_missing_at_source
+            && self.shared_end.is_none())
+        .then_some(0))
     }
 
     fn problem(&self, fetches: &Fetches, progress: &MirrorProgress, acknowledged_ms: u64) -> Option<String> {

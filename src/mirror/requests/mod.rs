@@ -1,12 +1,14 @@
 //! Serves the requests that change and describe mirrors. The broker has authorized them.
 
 mod check;
+mod plans;
 mod promotion;
 
 use crate::{
     COMMAND_TIMEOUT, Node,
-    coordinator::side_topics,
+    coordinator::{Mirror, side_topics},
     error::{Error, Result},
+    source::Source,
     status,
     tasks::run_during,
 };
@@ -100,6 +102,12 @@ async fn alter(node: &Node, name: &str, change: MirrorChange) -> Result<MirrorPl
                      writable as they are"
                 )));
             }
+            if node.metadata().mirrors.topics_of(name).any(|(_, linked)| linked.history.is_some()) {
+                return Err(Error::Invalid(format!(
+                    "a topic of mirror {name} is still copying its history from its side topic; wait for that, or \
+                     delete the topic"
+                )));
+            }
             MirrorEdit::Delete
         }
         (MirrorChange::Promote(promotion), Some(link)) => {
@@ -107,7 +115,7 @@ async fn alter(node: &Node, name: &str, change: MirrorChange) -> Result<MirrorPl
         }
         (MirrorChange::Resync(topics), Some(link)) => {
             require(name, &link, "resync", link.state == LinkState::Mirroring)?;
-            return resync(node, name, &topics).await;
+            return resync(node, name, &link, &topics).await;
         }
     };
     node.edit(name, edit).await?;
@@ -119,7 +127,7 @@ fn require(name: &str, link: &Link, action: &str, is_allowed: bool) -> Result<()
     if is_allowed { Ok(()) } else { Err(Error::Invalid(format!("cannot {action} mirror {name} while it is {state}"))) }
 }
 
-async fn resync(node: &Node, name: &str, topics: &[TopicName]) -> Result<MirrorPlan> {
+async fn resync(node: &Node, name: &str, link: &Link, topics: &[TopicName]) -> Result<MirrorPlan> {
     let mut plan = MirrorPlan::default();
     plan.topics = promotion::select(status::gather(node, name).await?, topics)?;
     for topic in &plan.topics {
@@ -133,8 +141,17 @@ async fn resync(node: &Node, name: &str, topics: &[TopicName]) -> Result<MirrorP
         return Err(Error::Invalid("name the topics to copy again".into()));
     }
 
-    for topic in plan.topics.iter().filter(|_| plan.blockers.is_empty()) {
-        let side_topic = side_topics::set_aside(node, name, promotion::id_of(node, topic)?, topic).await?;
+    if !plan.blockers.is_empty() {
+        return Ok(plan);
+    }
+
+    let source = Source::connect(node, &link.config.source).await?;
+    for topic in &plan.topics {
+        let id = promotion::id_of(node, topic)?;
+        // A compacted topic may have missed tombstones for the records that it shares with the source.
+        let is_compacted = node.metadata().topic(id).is_some_and(|own| own.settings.compaction().is_some());
+        let ends = if is_compacted { Vec::new() } else { side_topics::shared_ends(topic) };
+        let side_topic = side_topics::set_aside(&Mirror { node, name, link, source: &source }, id, topic, ends).await?;
         plan.notes.push(format!("the records of {} that the source lacks are now in {side_topic}", topic.name));
     }
     Ok(plan)

@@ -2,12 +2,12 @@
 
 use super::{
     check::{old_source_note, omissions},
-    require,
+    plans, require,
 };
 use crate::{
-    Node, POLL_INTERVAL,
+    COMMAND_TIMEOUT, Node, POLL_INTERVAL,
     coordinator::{
-        Mirror, groups, hand_over, security,
+        Mirror, groups, hand_over, own_offsets, security, switchover,
         topics::{self, Surveyed},
     },
     error::{Error, Result, list},
@@ -16,10 +16,9 @@ use crate::{
 };
 use highwater_broker::controller::machine::{Link, LinkState, MirrorEdit};
 use highwater_protocol::{
-    api::{
-        MirrorChange, MirrorPlan, MirrorState, MirrorStatus, MirroredPartition, MirroredTopic, Promotion, PromotionMode,
-    },
+    api::{MirrorPlan, MirrorState, MirrorStatus, MirroredPartition, MirroredTopic, Promotion, PromotionMode},
     clock,
+    limits::MIRROR_REJOIN_SINCE,
     types::{TopicId, TopicName},
 };
 use std::time::Duration;
@@ -28,11 +27,20 @@ use std::time::Duration;
 const QUIET_MS: u64 = 3_000;
 /// Longest time that a promotion waits for the source to be seen quiet.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
+/// The timeouts that a switchover may have, in milliseconds.
+const SWITCHOVER_TIMEOUTS_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 /// Longest time that a promotion waits for the partitions to take writes.
 const WRITABLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Promotion) -> Result<MirrorPlan> {
     let Promotion { mode, topics, dry_run, .. } = &promotion;
+    match promotion.timeout_ms {
+        Some(ms) if !SWITCHOVER_TIMEOUTS_MS.contains(&ms) || *mode != PromotionMode::Switchover => {
+            return Err(Error::Invalid("only a switchover has a timeout, which must be between 1s and 1d".into()));
+        }
+        Some(_) => node.service.controller.ensure_feature_level(MIRROR_REJOIN_SINCE, COMMAND_TIMEOUT).await?,
+        None => {}
+    }
     let state = MirrorState::from(link.state);
     let is_forced = *mode == PromotionMode::Forced;
     let mut plan = MirrorPlan::default();
@@ -56,10 +64,7 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     }
 
     match mode {
-        PromotionMode::Forced => {
-            plan.notes = plan.topics.iter().flat_map(describe_loss).collect();
-            plan.notes.push("what the source's clients consumed since the mirror last had no lag is delivered again, including completed jobs and scheduled records".into());
-        }
+        PromotionMode::Forced => plan.notes = plans::describe_failover(link, &plan.topics, topics.is_empty()),
         PromotionMode::Switchover if state == MirrorState::SwitchingOver => return Ok(plan),
         _ => {
             require(name, link, "promote", state == MirrorState::Mirroring)?;
@@ -75,12 +80,27 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     }
     let new_notes: Vec<_> = status_notes.into_iter().filter(|note| !plan.notes.contains(note)).collect();
     plan.notes.extend(new_notes);
+    if own_offsets::restores_offsets(node, link) && state.is_mirror() {
+        plan.notes.push("groups get the source's offsets, whatever they have committed on this cluster".into());
+    }
     plan.notes.extend(omissions(node, &link.config));
     if *dry_run || !plan.blockers.is_empty() {
         return Ok(plan);
     }
 
+    if *mode != PromotionMode::Switchover && state.is_mirror() {
+        match own_offsets::prepare_promotion(node, name, link, topics).await {
+            Err(error) if is_forced => plan.notes.push(format!(
+                "groups that have committed on this cluster may keep those offsets, and skip records: {error}"
+            )),
+            result => result?,
+        }
+    }
+
     let edit = match mode {
+        PromotionMode::Switchover if node.can_rejoin() => {
+            MirrorEdit::SwitchOver(promotion.timeout_ms.unwrap_or(switchover::TIMEOUT_MS_DEFAULT), link.since)
+        }
         PromotionMode::Switchover => MirrorEdit::SetState(LinkState::SwitchingOver, link.since),
         _ if topics.is_empty() => {
             MirrorEdit::SetState(LinkState::Promoted { is_forced, is_reversed: false }, link.since)
@@ -116,15 +136,7 @@ pub(super) fn id_of(node: &Node, topic: &MirroredTopic) -> Result<TopicId> {
 async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan) -> Result<()> {
     let is_selected = |name: &str| promotion.topics.is_empty() || promotion.topics.iter().any(|it| it.as_str() == name);
     if promotion.mode == PromotionMode::Switchover {
-        let reversed = hand_over::reversed(&mirror.link.config)?;
-        let source = mirror
-            .source
-            .as_highwater()
-            .ok_or_else(|| Error::Invalid("only a Highwater source can switch over".into()))?;
-        let unreachable = |error| format!("the source could not mirror this cluster: {error}");
-        plan.blockers.extend(source.alter(mirror.name, MirrorChange::Check(reversed)).await.err().map(unreachable));
-        plan.blockers.extend(plan.topics.iter().flat_map(MirroredTopic::problems));
-        plan.notes.push("the source stops taking writes and leasing jobs, until this cluster has everything".into());
+        plans::check_switchover(mirror, promotion, plan).await?;
     } else {
         let started = clock::now();
         loop {
@@ -166,7 +178,7 @@ async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan
         plan.notes.push(format!("these groups still have members at the source; what they consume from now on is delivered again here: {active}"));
     }
     if plan.blockers.is_empty() && !promotion.dry_run && promotion.mode != PromotionMode::Switchover {
-        plan.notes.extend(hand_over::copy_final_state(mirror).await?.notes);
+        plan.notes.extend(hand_over::copy_final_state(mirror, &promotion.topics).await?.notes);
     }
     plan.notes
         .extend(security::denials_note(mirror, &plan.topics).filter(|_| promotion.mode == PromotionMode::Checked));
@@ -196,36 +208,6 @@ fn find_blocker(topic: &MirroredTopic, elapsed: Duration) -> Option<String> {
     topic.partitions.iter().find_map(|it| Some(format!("{}/{}: {}", topic.name, it.partition, blocker(it)?)))
 }
 
-/// Describes what a forced promotion may leave behind.
-fn describe_loss(topic: &MirroredTopic) -> Vec<String> {
-    let name = &topic.name;
-    let ends = list(topic.partitions.iter().map(|it| format!("{}:{}", it.partition, it.end)));
-    let known = topic.partitions.iter().filter_map(MirroredPartition::lag).fold(0, u64::saturating_add);
-    let mut notes = vec![match topic.fetched_ms_ago() {
-        Some(ms) => format!(
-            "{name}: {known} records are known to be missing, and any that the source took in the last {:.1} s; the copy \
-             ends at (partition:offset) {ends}",
-            Duration::from_millis(ms).as_secs_f64()
-        ),
-        None => {
-            format!("{name}: an unknown number of records may be missing; the copy ends at (partition:offset) {ends}")
-        }
-    }];
-
-    let open = topic
-        .partitions
-        .iter()
-        .flat_map(|it| it.open_transactions.iter().map(|(producer, offset)| (it.partition, producer.0, *offset)));
-    let open = list(open.map(|(partition, producer, offset)| format!("producer {producer} at {partition}:{offset}")));
-    if !open.is_empty() {
-        notes.push(format!(
-            "{name}: these open transactions are aborted, even if other partitions have committed them: {open}"
-        ));
-    }
-    notes.extend(topic.problems());
-    notes
-}
-
 /// Returns a note if not all partitions take writes in time. The promotion itself is complete.
 async fn wait_until_writable(node: &Node, name: &str, topics: &[TopicName]) -> Option<String> {
     let is_ready = |it: &MirroredPartition| it.is_writable && it.open_transactions.is_empty();
@@ -241,5 +223,7 @@ async fn wait_until_writable(node: &Node, name: &str, topics: &[TopicName]) -> O
         }
     };
     let timed_out = node.service.controller.delays().timeout(WRITABLE_TIMEOUT, wait).await.is_err();
-    timed_out.then(|| "some partitions have no leader; they take writes as soon as they have one".into())
+    timed_out.then(|| {
+        "some partitions have no leader, or are copying their history from a side topic; they take writes after that".into()
+    })
 }

@@ -16,9 +16,13 @@ use highwater_protocol::{
     api::{self, Message, MirrorChange, MirrorPlan, MirrorPosition, MirrorSource, Refused},
     batch::{self, Header},
     copy::Copier,
-    types::{NodeId, TopicName},
+    types::{GroupName, NodeId, TopicName},
 };
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 /// The number of consumer groups that are described at a time.
 const CONCURRENT_GROUPS_MAX: usize = 16;
@@ -64,9 +68,33 @@ impl Highwater {
         if source.describe("", None).await?.cluster_id == node.service.broker.cluster_id() {
             return Err(Error::Invalid("the source is this cluster itself".into()));
         }
-        source.topics(Some(Vec::new())).await?;
-        source.client.nodes().await.map_err(source_error)?;
-        Ok(source)
+        source.learn_nodes().await
+    }
+
+    pub(super) async fn local(node: &Node) -> Result<Self> {
+        let client = (node.service.connect)();
+        Self { admin: client.admin(), client }.learn_nodes().await
+    }
+
+    async fn learn_nodes(self) -> Result<Self> {
+        self.topics(Some(Vec::new())).await?;
+        self.client.nodes().await.map_err(source_error)?;
+        Ok(self)
+    }
+
+    /// Describes the source's own mirrors.
+    pub(crate) async fn mirrors(&self) -> Result<Vec<api::MirrorStatus>> {
+        self.admin.mirrors().await.map_err(source_error)
+    }
+
+    /// Returns those of the queues' topics in which a worker is seen to hold a job.
+    pub(crate) async fn topics_with_leases(&self, queues: BTreeMap<GroupName, Vec<TopicName>>) -> BTreeSet<TopicName> {
+        let describe = async |(group, topics): (GroupName, Vec<TopicName>)| {
+            self.admin.describe_queue(&group, &topics, None).await.unwrap_or_default()
+        };
+        let described = stream::iter(queues).map(describe).buffer_unordered(CONCURRENT_GROUPS_MAX);
+        let states = described.take_until(tokio::time::sleep(REQUEST_TIMEOUT)).concat().await;
+        states.into_iter().filter(|queue| queue.state.leased > 0).map(|queue| queue.topic).collect()
     }
 
     pub(crate) async fn describe(&self, name: &str, security_version: Option<u64>) -> Result<MirrorSource> {

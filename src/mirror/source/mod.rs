@@ -173,6 +173,11 @@ impl Source {
         })
     }
 
+    /// Returns this cluster itself as a source.
+    pub(crate) async fn local(node: &Node) -> Result<Self> {
+        highwater::Highwater::local(node).await.map(Self::Highwater)
+    }
+
     pub(crate) fn as_highwater(&self) -> Option<&highwater::Highwater> {
         match self {
             Self::Kafka(_) => None,

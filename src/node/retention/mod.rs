@@ -237,8 +237,8 @@ async fn retention_offset(
     retention: &config::Retention,
     now_ms: Option<u64>,
 ) -> io::Result<u64> {
-    // A mirror follows the log start of its source.
-    if handle.mirror_role() != highwater_broker::partition::machine::MirrorRole::Primary {
+    let limit = handle.retention_limit();
+    if limit <= handle.watermarks().log_start {
         return Ok(0);
     }
     let topic = metadata.name_of(handle.partition().topic).and_then(|name| metadata.topics.get_key_value(name));
@@ -265,6 +265,7 @@ async fn retention_offset(
         offset = offset.max(offset_within(bytes).await?);
     }
 
+    let offset = offset.min(limit);
     let held = handle.first_held_offset((name, &topic.settings), offset).await;
     Ok(match topic.settings.retention_hold_bytes().filter(|_| held < offset) {
         Some(bytes) => held.max(offset.min(offset_within(bytes).await?)),

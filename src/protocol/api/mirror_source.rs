@@ -1,9 +1,10 @@
 //! Messages that a mirror sends: to its source, if that is a Highwater cluster, and to its own group coordinators. It
 //! fetches the records themselves like any consumer.
 
-use super::{Binary, CommitOffset, Divergence, Refused};
-use crate::types::{GroupName, TopicId, security::SecurityChange};
+use super::{Binary, CommitOffset, Divergence, OffsetCopyMode, Refused};
+use crate::types::{GroupName, TopicId, is_zero, security::SecurityChange};
 use serde::{Deserialize, Serialize};
+use std::ops::Not;
 
 /// Requests what a mirror needs to know of its source as a whole.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +35,9 @@ pub struct MirrorSource {
     /// With those, the items that the source copied while it was the mirror, each as the encoded change that removes it.
     #[serde(rename = "f", default, skip_serializing_if = "Vec::is_empty")]
     pub copied_security: Vec<Binary>,
+    /// Number of promotions that the source's mirror of this name knows of.
+    #[serde(rename = "e", default, skip_serializing_if = "is_zero")]
+    pub epoch: u64,
 }
 
 /// Compares mirrored partitions with those that the responding node leads.
@@ -94,6 +98,9 @@ pub struct SourcePartition {
     /// Offset from which the records are the source's own; absent while it is a mirror itself.
     #[serde(rename = "p")]
     pub promoted_at: Option<u64>,
+    /// Whether the partition was promoted before it had compared its log with that of its own source.
+    #[serde(rename = "u", skip_serializing_if = "Not::not")]
+    pub is_uncompared: bool,
     /// Number of the switchover for which the partition has stopped changing.
     #[serde(rename = "a", skip_serializing_if = "Option::is_none")]
     pub sealed_for: Option<u64>,
@@ -115,10 +122,13 @@ pub struct MirrorOffsets {
     /// Version of the metadata before the offsets were read. They replace no copies of a later version.
     #[serde(rename = "v", default)]
     pub version: u64,
-    /// Whether an offset that was committed in this cluster is replaced by one that is not lower.
+    /// Whether an offset that was committed in this cluster is replaced, as far as `mode` allows.
     #[serde(rename = "f", default)]
     pub takes_over: bool,
     /// The offsets.
     #[serde(rename = "o", default)]
     pub offsets: Vec<CommitOffset>,
+    /// What happens to the offsets that were committed in this cluster.
+    #[serde(rename = "m", default, skip_serializing_if = "OffsetCopyMode::is_keep")]
+    pub mode: OffsetCopyMode,
 }

@@ -68,6 +68,9 @@ pub struct Promotion {
     /// Whether only the plan is wanted.
     #[serde(rename = "d", default)]
     pub dry_run: bool,
+    /// Longest time for which a switchover stops writers before it cancels itself, in milliseconds; 30 s if absent.
+    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
 }
 
 impl Promotion {
@@ -245,6 +248,15 @@ pub struct MirroredPartition {
     /// Number of the switchover for which the source has stopped, if the partition has copied all of it.
     #[serde(rename = "a", skip_serializing_if = "Option::is_none")]
     pub drained_for: Option<u64>,
+    /// Age of the newest state of the source's log that the copy includes, in milliseconds.
+    #[serde(rename = "c", skip_serializing_if = "Option::is_none")]
+    pub copied_ms_ago: Option<u64>,
+    /// The same for a state of which the copy also has the outcomes of all transactions.
+    #[serde(rename = "o", skip_serializing_if = "Option::is_none")]
+    pub decided_ms_ago: Option<u64>,
+    /// Offset below which the side topic's records are no longer needed, once the shared history is copied from there.
+    #[serde(rename = "y", skip_serializing_if = "Option::is_none")]
+    pub recovered_to: Option<u64>,
 }
 
 impl MirroredPartition {

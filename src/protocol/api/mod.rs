@@ -34,7 +34,7 @@ mod topics;
 mod transactions;
 mod upgrade;
 
-pub use crate::types::mirror::{Binary, Divergence, HandOver, MirrorConfig, MirrorState};
+pub use crate::types::mirror::{Binary, Divergence, HandOver, MirrorConfig, MirrorState, OffsetCopyMode};
 pub use archive::*;
 pub use backup::*;
 pub use clients::*;

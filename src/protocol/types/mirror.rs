@@ -134,6 +134,36 @@ pub struct HandOver {
     /// The topics: the id of each at the recipient, and at the sender.
     #[serde(rename = "t", default)]
     pub topics: Vec<(TopicId, TopicId)>,
+    /// Time after which the source ends the switchover by itself, in milliseconds; 0 for never.
+    #[serde(rename = "d", default, skip_serializing_if = "is_zero")]
+    pub timeout_ms: u64,
+    /// Whether the sender is about to be promoted. The source must still be draining, and then gives up its timeout.
+    #[serde(rename = "f", default, skip_serializing_if = "Not::not")]
+    pub is_final: bool,
+}
+
+/// How a copied offset treats one that its consumer group has committed in the mirror's cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OffsetCopyMode {
+    /// That offset stays. With `takes_over`, it is replaced by one that is not lower.
+    #[default]
+    #[serde(rename = "k")]
+    Keep,
+    /// The source's offset is stored beside it, and replaces it whenever it changes; with `takes_over`, also at first.
+    /// Needs feature level 5.
+    #[serde(rename = "f")]
+    Follow,
+    /// The stored offsets of the source are removed; with `takes_over`, they replace the committed ones. Only the
+    /// partitions of the given offsets count. Needs feature level 5.
+    #[serde(rename = "p")]
+    Promote,
+}
+
+impl OffsetCopyMode {
+    /// Whether this is the only mode of releases before 0.1.4.
+    pub fn is_keep(&self) -> bool {
+        *self == Self::Keep
+    }
 }
 
 /// The point up to which a mirror's log may equal its source's.

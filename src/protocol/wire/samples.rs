@@ -602,7 +602,14 @@ pub fn samples() -> Vec<Message> {
             partitions: vec![SourcePartition { end: 80, queues: Some(Binary(vec![0x90])), ..Default::default() }],
         }
         .into(),
-        MirrorOffsets { group: group(), version: 9, takes_over: false, offsets: vec![commit_offset()] }.into(),
+        MirrorOffsets {
+            group: group(),
+            version: 9,
+            takes_over: false,
+            offsets: vec![commit_offset()],
+            mode: OffsetCopyMode::Keep,
+        }
+        .into(),
         DescribeArchive { topic: name() }.into(),
         ArchiveDescription {
             is_tiered: true,

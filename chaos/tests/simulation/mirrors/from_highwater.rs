@@ -140,9 +140,12 @@ fn old_primary_reports_or_sets_aside_what_only_it_has_and_follows_revocations() 
 
         let status = wait_for_status(&a.admin(), |status| !status.problems.is_empty()).await.unwrap();
         assert!(
-            status.problems[0].contains("still writable here") && status.problems[0].ends_with(": dead"),
+            status.problems[0].contains("the primary lacks these topics") && status.problems[0].ends_with(": dead"),
             "{status:?}"
         );
+        let keep = construct!(Promotion { mode: PromotionMode::Forced, topics: vec![DEAD] });
+        a.admin().promote_mirror(MIRROR, keep).await.unwrap();
+        a.publish(Record::new(DEAD, "local")).await.unwrap();
         wait_until_copied(&a.admin()).await.unwrap();
         let side_topic = "orders.unmirrored".parse().unwrap();
         assert_eq!(read(&a, &side_topic).await.unwrap(), [(1, 0, "unmirrored".into())]);
@@ -174,5 +177,42 @@ fn transaction_that_writes_during_a_switchover_fails_at_once() {
         };
         timeout(Duration::from_secs(10), futures_util::future::join(switch_over(&admin), finish)).await.unwrap();
         assert_eq!(read(&second.client().await, &ORDERS).await.unwrap(), []);
+    });
+}
+
+#[test]
+fn transactions_whose_markers_are_compacted_during_an_outage_keep_their_outcomes() {
+    on_cluster(1, async |first| {
+        let second = first.start_second_cluster().await;
+        let (a, b) = (first.client().await, second.client().await);
+        let topic = NewTopic::new(ORDERS).partitions(1).setting("cleanup.policy", "compact");
+        a.admin().create_topic(topic.setting("max.compaction.lag.ms", "2000")).await.unwrap();
+        let admin = create_mirror(&first, &second).await.unwrap();
+
+        let [mut committed, mut aborted, mut replaced] = [(); 3].map(|()| a.transaction());
+        for (transaction, key) in
+            [(&mut committed, "committed"), (&mut aborted, "aborted"), (&mut replaced, "replaced")]
+        {
+            transaction.send(Record::new(ORDERS, key).key(key)).await.unwrap();
+            transaction.write_records().await.unwrap();
+        }
+        wait_until_copied(&admin).await.unwrap();
+        admin.pause_mirror(MIRROR).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+
+        committed.commit().await.unwrap();
+        a.publish(Record::new(ORDERS, "between").key("between")).await.unwrap();
+        drop(aborted);
+        replaced.commit().await.unwrap();
+        a.publish(Record::new(ORDERS, "new").key("replaced")).await.unwrap();
+        sleep(Duration::from_secs(900)).await;
+        let compacted = read(&a, &ORDERS).await.unwrap();
+        assert_eq!(Vec::from_iter(compacted.iter().map(|record| &record.2)), ["committed", "between", "new"]);
+
+        admin.resume_mirror(MIRROR).await.unwrap();
+        let status = wait_until_copied(&admin).await.unwrap();
+        assert_eq!(status.all_problems(), [""; 0]);
+        assert_eq!(status.topics[0].partitions[0].open_transactions, []);
+        assert_eq!(read(&b, &ORDERS).await.unwrap(), compacted);
     });
 }

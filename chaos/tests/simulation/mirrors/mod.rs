@@ -3,7 +3,11 @@
 
 mod from_highwater;
 mod from_kafka;
+mod pair;
+mod progress;
+mod rejoin;
 mod simulation;
+mod switchover;
 
 use crate::simulated::*;
 use anyhow::{Context as _, Result};

@@ -10,6 +10,7 @@ use highwater::{
     client::{MirrorState, Promotion, PromotionMode},
     testing::mirrors,
 };
+use highwater_protocol::construct;
 use highwater_raft::testing::search;
 use std::{
     cell::{Cell, RefCell},
@@ -173,9 +174,11 @@ impl World {
 
     async fn promote(&self, mode: PromotionMode) -> Result<()> {
         let admin = self.clients[NEW].admin();
-        let is_promoted = async || {
-            admin.promote_mirror(MIRROR, Promotion::new(mode)).await.ok().filter(|plan| plan.blockers.is_empty())
-        };
+        // The crashes must not cancel a switchover.
+        let timeout_ms = (mode == PromotionMode::Switchover).then_some(600_000);
+        let promotion = construct!(Promotion { mode, timeout_ms });
+        let is_promoted =
+            async || admin.promote_mirror(MIRROR, promotion.clone()).await.ok().filter(|plan| plan.blockers.is_empty());
         wait_for("the promotion", is_promoted).await.map(drop)
     }
 
@@ -260,9 +263,7 @@ async fn failover(cluster: TestCluster, seed: u64) -> Result<()> {
     for topic in side_topics {
         values.extend(read(&client, &topic.name).await?.into_iter().map(|(.., value)| value));
     }
-    // A transaction that was open at the failover is aborted, as the promotion reports.
-    let acknowledged = &world.history.take().acknowledged[OLD];
-    ensure_empty("no topic has", acknowledged.difference(&values).filter(|value| !value.starts_with("pair")))
+    ensure_empty("no topic has", world.history.take().acknowledged[OLD].difference(&values))
 }
 
 fn run(is_failover: bool, seed: u64) -> Result<()> {

@@ -4,6 +4,7 @@
 use super::{CommitUnfenced, Configure, KafkaHeartbeat, KafkaOptions, Lock, Register, Roster, Unlock, spec::Kind};
 use highwater_protocol::types::{
     Generation, GroupName, MemberId, Position, TopicId, TopicName, TopicPartition, decode, encode,
+    mirror::OffsetCopyMode,
 };
 use highwater_raft::machine::Command as Raw;
 use serde::{Deserialize, Serialize};
@@ -243,12 +244,15 @@ pub struct MirrorOffsets {
     /// The version of the metadata before the offsets were read.
     #[serde(rename = "v", default)]
     pub version: u64,
-    /// Whether an offset that was committed in this cluster is replaced by one that is not lower.
+    /// Whether an offset that was committed in this cluster is replaced, as far as `mode` allows.
     #[serde(rename = "f", default)]
     pub takes_over: bool,
     /// The offsets.
     #[serde(rename = "o", default)]
     pub offsets: Vec<CommitOffset>,
+    /// What happens to the offsets that were committed in this cluster.
+    #[serde(rename = "m", default, skip_serializing_if = "OffsetCopyMode::is_keep")]
+    pub mode: OffsetCopyMode,
 }
 
 /// Sets a group's offsets in topics that are being restored from a backup. Nothing can be read from those, so the group

@@ -54,6 +54,7 @@ fn export_offset((at, progress): (&TopicPartition, &PartitionProgress)) -> Optio
         is_delivered_unknown: _,
         // The state of this cluster's own mirror.
         copied_version: _,
+        at_source: _,
     } = progress;
     let OffsetAndMetadata { offset, metadata, leader_epoch: _ } = committed.clone()?;
     Some(CommitOffset { topic: at.topic, partition: at.partition, offset, leader_epoch: 0, metadata })

@@ -25,6 +25,7 @@ mod export;
 mod invariants;
 mod kafka;
 mod membership;
+mod mirror;
 mod offsets;
 mod reply;
 mod roster;

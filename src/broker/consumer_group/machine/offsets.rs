@@ -1,9 +1,8 @@
 //! Commit, start, reset, delete: the commands that change a group's offsets.
 
 use super::{
-    Commit, CommitOffset, CoordinatorMachine, Delete, DeleteOffsets, Group, GroupType, MirrorOffsets,
-    OffsetAndMetadata, Rejection, Reply, Reset, RestoreOffsets, SetKafkaOptions, SetStartPosition, Start, TopicInfo,
-    state::PartitionProgress,
+    Commit, CommitOffset, CoordinatorMachine, Delete, DeleteOffsets, Group, GroupType, OffsetAndMetadata, Rejection,
+    Reply, Reset, RestoreOffsets, SetKafkaOptions, SetStartPosition, Start, TopicInfo, state::PartitionProgress,
 };
 use highwater_protocol::{
     limits,
@@ -101,30 +100,6 @@ impl CoordinatorMachine {
         Ok(self.replace_offsets(&command.group, command.offsets))
     }
 
-    pub(super) fn mirror_offsets(&mut self, command: MirrorOffsets) -> Result<Reply, Rejection> {
-        let MirrorOffsets { group: name, version, takes_over, offsets } = command;
-        offsets.iter().try_for_each(|offset| self.validate_offset(offset))?;
-        self.ensure_has_offsets(&name)?;
-        self.ensure_group(&name, None)?;
-
-        // The group may have members, such as those of a topic that has been promoted alone.
-        let mut rejected = Vec::new();
-        let group = self.groups.get_mut(&name).expect("the consumer group was found or created above");
-        for (index, offset) in (0u32..).zip(offsets) {
-            let progress = group.progress.entry(offset.partition).or_default();
-            let own = progress.committed.as_ref().filter(|_| progress.copied_version == 0);
-            if own.is_some_and(|own| !takes_over || offset.offset < own.offset) {
-                rejected.push((index, Rejection::NotEmpty { group: name.clone(), members: 0 }));
-            } else if progress.copied_version <= version {
-                self.metadata_bytes -= progress.metadata_bytes();
-                progress.commit(offset);
-                progress.copied_version = version.max(1);
-                self.metadata_bytes += progress.metadata_bytes();
-            }
-        }
-        Ok(Reply::Committed { rejected })
-    }
-
     pub(super) fn set_start_position(&mut self, command: SetStartPosition) -> Result<Reply, Rejection> {
         let SetStartPosition { group, start } = command;
         self.groups.get_mut(&group).ok_or(Rejection::UnknownGroup { group })?.spec.start = start;
@@ -136,7 +111,7 @@ impl CoordinatorMachine {
             for offset in offsets {
                 let progress = group.progress.entry(offset.partition).or_default();
                 self.metadata_bytes -= progress.metadata_bytes();
-                *progress = PartitionProgress::default();
+                *progress = PartitionProgress { at_source: progress.at_source.take(), ..PartitionProgress::default() };
                 progress.commit(offset);
                 self.metadata_bytes += progress.metadata_bytes();
             }
@@ -194,7 +169,7 @@ impl CoordinatorMachine {
     }
 
     /// Fails for a share group. Its progress is in its queues, and offsets would show a lag that never shrinks.
-    fn ensure_has_offsets(&self, name: &GroupName) -> Result<(), Rejection> {
+    pub(super) fn ensure_has_offsets(&self, name: &GroupName) -> Result<(), Rejection> {
         match self.group_of_type(name, GroupType::Share) {
             Some(_) => Err(Rejection::UnknownGroup { group: name.clone() }),
             None => Ok(()),

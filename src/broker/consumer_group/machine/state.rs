@@ -90,6 +90,9 @@ pub(super) struct PartitionProgress {
     /// If a mirror has copied `committed`, the version of the metadata before it read that; else 0.
     #[serde(rename = "m", default, skip_serializing_if = "highwater_protocol::types::is_zero")]
     pub(super) copied_version: u64,
+    /// The offset at the source of a standby, which a promotion restores.
+    #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
+    pub(super) at_source: Option<Box<OffsetAndMetadata>>,
 }
 
 /// The member that consumes a partition.

@@ -98,6 +98,7 @@ impl ControllerMachine {
         if let Some((name, _)) = topics.iter().find(|(name, _)| self.metadata.topics.contains_key(name)) {
             return Err(Rejection::NameTaken { name: name.clone() });
         }
+        self.check_name_is_not_mirrored(name)?;
 
         self.edit_metadata().deleted.remove(&deletion);
         for (name, mut topic) in topics {

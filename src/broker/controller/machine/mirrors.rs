@@ -1,13 +1,15 @@
-//! The mirrors in the metadata: the links to other clusters, and the topics that they copy. `mirror_edit` changes them.
+//! The mirrors in the metadata: the links to other clusters, and the topics that they copy. `mirror_edit` and
+//! its submodules change them.
 
 use super::Metadata;
 use highwater_protocol::types::{
-    GroupName, TopicId,
+    GroupName, TopicId, TopicName, is_zero,
     mirror::{Binary, MirrorConfig, MirrorRole, MirrorState},
     settings::queue_setting,
 };
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
+use std::ops::Not;
 
 /// All mirrors of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +48,18 @@ pub struct Link {
     /// The users, ACLs and quotas that follow the source, each as the encoded change that removes it.
     #[serde(rename = "k")]
     pub security: OrdSet<Binary>,
+    /// The time after which the current switchover is cancelled, in milliseconds; 0 if it has none.
+    #[serde(rename = "d", skip_serializing_if = "is_zero")]
+    pub timeout_ms: u64,
+    /// The number of the other cluster's last switchover that has ended without a promotion.
+    #[serde(rename = "x", skip_serializing_if = "is_zero")]
+    pub cancelled_attempt: u64,
+    /// Why the last switchover has cancelled itself, until the state changes again.
+    #[serde(rename = "r", skip_serializing_if = "Option::is_none")]
+    pub cancel_reason: Option<String>,
+    /// Whether this cluster was the primary once, so that clients may still take it for that.
+    #[serde(rename = "p", skip_serializing_if = "Not::not")]
+    pub was_primary: bool,
 }
 
 /// The state of a link; see [`MirrorState`].
@@ -103,7 +117,7 @@ pub struct LinkedTopic {
     /// The link's name.
     #[serde(rename = "l")]
     pub link: String,
-    /// The topic's id in the other cluster.
+    /// The topic's id in the other cluster; the default if that lacked the topic when it became the primary.
     #[serde(rename = "i")]
     pub source_id: TopicId,
     /// The names of the settings that follow the source.
@@ -118,6 +132,20 @@ pub struct LinkedTopic {
     /// Why the topic no longer has its link's state.
     #[serde(rename = "d")]
     pub detached: Option<Detached>,
+    /// The records that are still to be copied from a side topic. Until then, the topic is a mirror in any state.
+    #[serde(rename = "h", skip_serializing_if = "Option::is_none")]
+    pub history: Option<SharedHistory>,
+}
+
+/// The records that a side topic shares with the source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedHistory {
+    /// The side topic.
+    #[serde(rename = "t")]
+    pub side_topic: TopicId,
+    /// The offset at which they end in each partition.
+    #[serde(rename = "e", default)]
+    pub ends: Vec<u64>,
 }
 
 /// The state of a topic that has left its link.
@@ -165,10 +193,19 @@ impl Mirrors {
     /// Returns the role that a topic's partitions are to have. Those that are draining go on to [`MirrorRole::Mirror`].
     pub fn role_of(&self, topic: TopicId) -> MirrorRole {
         match self.state_of(topic) {
+            Some(_) if self.topics[&topic].history.is_some() => MirrorRole::Mirror,
             Some(MirrorState::Draining) => MirrorRole::Draining,
             Some(state) if state.is_mirror() => MirrorRole::Mirror,
             _ => MirrorRole::Primary,
         }
+    }
+
+    /// Returns the link because of which a former primary must not create a topic of this name.
+    pub fn reserving_link(&self, topic: &TopicName) -> Option<&str> {
+        let reserves = |link: &Link| {
+            link.was_primary && MirrorState::from(link.state).is_mirror() && link.config.selects(topic.as_str())
+        };
+        self.links.iter().find(|(_, link)| !topic.is_reserved() && reserves(link)).map(|(name, _)| name.as_str())
     }
 
     /// Whether a setting of a topic follows the other cluster now.
@@ -192,6 +229,9 @@ impl Metadata {
             MirrorRole::Draining => {
                 Some(format!("topic {name} is being switched over to another cluster by mirror {link}"))
             }
+            MirrorRole::Mirror if self.mirrors.state_of(topic).is_some_and(|state| !state.is_mirror()) => Some(
+                format!("topic {name} is read-only until mirror {link} has copied its history from its side topic"),
+            ),
             MirrorRole::Mirror => Some(format!(
                 "topic {name} is a read-only copy in mirror {link}; use the source cluster, or run \
                  `highwater mirror promote {link}`"

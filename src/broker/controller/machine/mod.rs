@@ -53,8 +53,8 @@ pub use deleted_topics::{DeletedTopics, Deletion, EarlyPurge, PurgeCause};
 pub use grace_period::{GRACE_PERIOD, GracePeriod};
 pub use group_settings::{ALTER_GROUP_SETTINGS, AllGroupSettings, AlterGroupSettings};
 pub use metadata::{Addresses, AdminState, GroupPurpose, Metadata, Node, Placement, Replica, ReplicaState, Topic};
-pub use mirror_edit::{EDIT_MIRROR, EditMirror, FollowTopic, MirrorEdit};
-pub use mirrors::{Detached, Link, LinkState, LinkedTopic, Mirrors};
+pub use mirror_edit::{EDIT_MIRROR, EditMirror, FollowTopic, MirrorEdit, Rejoin};
+pub use mirrors::{Detached, Link, LinkState, LinkedTopic, Mirrors, SharedHistory};
 pub use reassignment::Reassignment;
 pub use recovery::{RECOVER, Recover, Recoveries, Restart};
 pub use reply::{Rejection, Reply};
@@ -165,7 +165,9 @@ impl ControllerMachine {
         match command {
             Command::Bootstrap(command) => self.bootstrap(command),
             Command::RegisterNode(command) => self.register_node(command),
-            Command::CreateTopic(command) => self.create_topic(command),
+            Command::CreateTopic(command) => {
+                self.check_name_is_not_mirrored(&command.name).and_then(|()| self.create_topic(command))
+            }
             Command::AlterTopic(command) => self.alter_topic(command),
             Command::DeleteTopic(command) => self.delete_topic(&command),
             Command::GracePeriod(command) => self.apply_grace_period(command),

@@ -213,10 +213,6 @@ impl Run {
     }
 
     pub(in crate::run) async fn await_reverse_mirror(&mut self) -> Result<()> {
-        if self.mirror.is_some() {
-            // See `former-primary-copies-a-rewound-offset.script`.
-            self.wait_until(self.bed.now_ms() + 2 * SECOND).await?;
-        }
         // The deletion of a group is not copied.
         self.bed.call.set(Call::ADMIN);
         for group in GROUPS.into_iter().chain(GRPC_GROUPS) {

@@ -229,9 +229,10 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
             let partitions = vec![api::MirrorPosition { topic, ..Default::default() }];
             (api::CompareMirror { partitions }.into(), &[(Read, Topic)])
         }
-        K::MirrorOffsets => {
-            (api::MirrorOffsets { group, version: 1, takes_over: false, offsets }.into(), &[(Alter, Cluster)])
-        }
+        K::MirrorOffsets => (
+            api::MirrorOffsets { group, version: 1, takes_over: false, offsets, mode: Default::default() }.into(),
+            &[(Alter, Cluster)],
+        ),
 
         K::ExportCluster => (api::ExportCluster::default().into(), &[(Describe, Topic)]),
         K::ExportGroup => (api::ExportGroup { group }.into(), &[(Describe, Group)]),

@@ -3,19 +3,21 @@
 //! **Invariants**
 //! - A mirrored topic is created together with its entry, so it never takes a record from a producer.
 //! - Nothing follows the source once the link is paused or promoted, however late a command arrives.
-//! - A promoted link becomes a mirror only for a cluster with a higher epoch, or after draining for it.
+
+mod hand_over;
+mod side_topics;
+
+pub use side_topics::Rejoin;
 
 use super::{
-    AlterTopic, ChangeSecurity, ControllerMachine, CreateTopic, Detached, Link, LinkState, LinkedTopic,
-    MAX_BATCH_BYTES, Rejection, Reply, Settings, Topic,
+    AlterTopic, ChangeSecurity, ControllerMachine, CreateTopic, Detached, Link, LinkState, LinkedTopic, Rejection,
+    Reply, Topic,
 };
 use highwater_protocol::{
     limits,
     types::{
         NodeId, TopicId, TopicName,
-        mirror::{Binary, HandOver, MirrorConfig, MirrorRole, MirrorState},
-        settings::{Setting, copy_source},
-        tiering::TIERING_SETTINGS,
+        mirror::{Binary, HandOver, MirrorConfig, MirrorState},
     },
 };
 use serde::{Deserialize, Serialize};
@@ -77,6 +79,25 @@ pub enum MirrorEdit {
     /// Makes these topics mirrors of the other cluster's.
     #[serde(rename = "M")]
     Demote(HandOver),
+    /// Begins a switchover with this timeout in milliseconds, if the link's `since` is still the second number. This
+    /// change and the following ones need feature level 5.
+    #[serde(rename = "S")]
+    SwitchOver(u64, u64),
+    /// Cancels this cluster's switchover with this number, for this reason.
+    #[serde(rename = "C")]
+    CancelSwitchover(u64, String),
+    /// Cancels the other cluster's switchover with this number, unless that cluster is about to be promoted.
+    #[serde(rename = "X")]
+    ExpireDrain(u64),
+    /// Raises a mirror's epoch to that of its source.
+    #[serde(rename = "e")]
+    AdoptEpoch(u64),
+    /// Renames a topic, and creates its successor.
+    #[serde(rename = "j")]
+    Rejoin(Rejoin),
+    /// Records that a topic has its shared history. Its side topic keeps each partition's records from these offsets on.
+    #[serde(rename = "h")]
+    HistoryCopied(TopicId, Vec<u64>),
 }
 
 /// What a topic has at the source.
@@ -152,10 +173,21 @@ impl ControllerMachine {
                 return Ok(Some(self.with_state(link, new)));
             }
             MirrorEdit::SetState(new, _) if new != link.state => return wrong_state(),
-            MirrorEdit::Reopen(attempt) if link.state == LinkState::Draining(attempt) => {
-                return Ok(Some(self.with_state(link, LinkState::Promoted { is_forced: false, is_reversed: true })));
+            MirrorEdit::SwitchOver(timeout_ms, since) if since == link.since => {
+                return Ok(Some(Link { timeout_ms, ..self.with_state(link, LinkState::SwitchingOver) }));
             }
-            MirrorEdit::PromoteTopics(_) | MirrorEdit::SetAside(..) if !state.is_mirror() => return wrong_state(),
+            MirrorEdit::SwitchOver(..) if link.state != LinkState::SwitchingOver => return wrong_state(),
+            MirrorEdit::CancelSwitchover(attempt, reason) if attempt == link.since => {
+                return Ok(Some(Link { cancel_reason: Some(reason), ..self.with_state(link, LinkState::Mirroring) }));
+            }
+            MirrorEdit::Reopen(attempt) => return Ok(self.reopen(link, attempt)),
+            MirrorEdit::ExpireDrain(attempt) if link.timeout_ms > 0 => return Ok(self.reopen(link, attempt)),
+            MirrorEdit::AdoptEpoch(epoch) if link.state == LinkState::Mirroring && link.epoch < epoch => {
+                return Ok(Some(Link { epoch, ..link }));
+            }
+            MirrorEdit::PromoteTopics(_) | MirrorEdit::SetAside(..) | MirrorEdit::Rejoin(_) if !state.is_mirror() => {
+                return wrong_state();
+            }
             MirrorEdit::PromoteTopics(ids) => {
                 // Otherwise, a topic that is deleted later would return as a mirror.
                 link.config
@@ -165,6 +197,8 @@ impl ControllerMachine {
                 return Ok(Some(link));
             }
             MirrorEdit::SetAside(id, new_name, starts) => self.set_aside(name, id, new_name, starts)?,
+            MirrorEdit::Rejoin(rejoin) => self.rejoin(name, rejoin)?,
+            MirrorEdit::HistoryCopied(id, starts) => self.finish_rejoin(id, starts),
             MirrorEdit::AddTopic(..) | MirrorEdit::FollowTopic(_) | MirrorEdit::FollowSecurity(..)
                 if !link.state.is_following() =>
             {
@@ -188,14 +222,15 @@ impl ControllerMachine {
                 removed.iter().for_each(|key| drop(link.security.remove(key)));
                 return Ok(Some(link));
             }
-            MirrorEdit::SetState(..) | MirrorEdit::Reopen(_) => {}
+            MirrorEdit::SetState(..) | MirrorEdit::SwitchOver(..) | MirrorEdit::CancelSwitchover(..) => {}
+            MirrorEdit::ExpireDrain(_) | MirrorEdit::AdoptEpoch(_) => {}
             MirrorEdit::Create(_) | MirrorEdit::Drain(_) | MirrorEdit::Demote(_) => {}
         }
         Ok(None)
     }
 
     fn with_state(&self, link: Link, state: LinkState) -> Link {
-        Link { state, since: self.metadata.version + 1, ..link }
+        Link { state, since: self.metadata.version + 1, timeout_ms: 0, cancel_reason: None, ..link }
     }
 
     /// Returns a topic that has its link's state, with its name.
@@ -206,7 +241,8 @@ impl ControllerMachine {
 
     fn detach(&mut self, link: &str, id: TopicId, detached: Detached) {
         if let Some((.., linked)) = self.attached_topic(link, id) {
-            self.edit_metadata().mirrors.topics.insert(id, LinkedTopic { detached: Some(detached), ..linked });
+            let history = linked.history.filter(|_| detached == Detached::Promoted);
+            self.edit_metadata().mirrors.topics.insert(id, LinkedTopic { detached: Some(detached), history, ..linked });
         }
     }
 
@@ -222,93 +258,5 @@ impl ControllerMachine {
         let linked = LinkedTopic { settings: followed, settings_checksum: checksum, ..linked };
         self.edit_metadata().mirrors.topics.insert(id, linked);
         Ok(())
-    }
-
-    /// The renamed topic has no queues, so nothing is delivered from it, and it keeps its records until it is deleted.
-    fn set_aside(&mut self, link: &str, id: TopicId, new_name: TopicName, starts: Vec<u64>) -> Result<(), Rejection> {
-        let Some((name, topic, _)) = self.attached_topic(link, id) else { return Ok(()) };
-        if self.metadata.topics.contains_key(&new_name) {
-            return Err(Rejection::TopicExists { name: new_name });
-        }
-
-        let mut settings = Settings::default();
-        let kept = topic.settings.iter().filter(|(name, _)| {
-            *name == MAX_BATCH_BYTES || TIERING_SETTINGS.contains(name) || copy_source(name).is_some()
-        });
-        let added =
-            [Setting::RetentionMs(None), Setting::RetentionBytes(None), Setting::CopyOf(&name)].map(Setting::entry);
-        for (name, value) in kept.chain(added.iter().map(|(name, value)| (name.as_str(), value.as_str()))) {
-            settings.set(name, Some(value))?;
-        }
-
-        self.detach(link, id, Detached::SetAside(starts));
-        let metadata = self.edit_metadata();
-        metadata.topics.remove(&name);
-        metadata.names.insert(id, new_name.clone());
-        metadata.topics.insert(new_name, Topic { settings, ..topic });
-        Ok(())
-    }
-
-    fn drain(&mut self, name: &str, link: Option<Link>, hand_over: HandOver) -> Result<Option<Link>, Rejection> {
-        let HandOver { config, epoch, attempt, topics } = hand_over;
-        let has_same_state = match link.as_ref().map(|link| (link.state, link.epoch)) {
-            Some((LinkState::Draining(current), _)) if current > attempt => return Ok(None),
-            Some((LinkState::Draining(current), _)) => current == attempt,
-            Some((LinkState::Promoted { .. }, own_epoch)) if own_epoch <= epoch => false,
-            None => false,
-            Some(_) => return Err(rejected(format!("the source is not the primary of mirror {name}"))),
-        };
-
-        let mirrors = &self.metadata.mirrors;
-        let is_foreign = |id: &TopicId| mirrors.role_of(*id) != MirrorRole::Primary && mirrors.topics[id].link != name;
-        if let Some(reason) =
-            topics.iter().filter(|(id, _)| is_foreign(id)).find_map(|(id, _)| self.metadata.read_only_reason(*id))
-        {
-            return Err(rejected(reason));
-        }
-
-        let has_changed = self.hand_over_topics(name, &topics) || !has_same_state;
-        let link = Link { config, epoch, ..link.unwrap_or_default() };
-        Ok(has_changed.then(|| self.with_state(link, LinkState::Draining(attempt))))
-    }
-
-    fn demote(&mut self, name: &str, link: Option<Link>, hand_over: HandOver) -> Result<Option<Link>, Rejection> {
-        let HandOver { config, epoch, topics, .. } = hand_over;
-        match link.as_ref().map(|link| (MirrorState::from(link.state), link.epoch)) {
-            Some((state, own_epoch)) if state.is_mirror() && own_epoch >= epoch => return Ok(None),
-            Some((_, own_epoch)) if own_epoch >= epoch => {
-                return Err(rejected(format!(
-                    "both clusters have been promoted; run `highwater mirror promote {name} --force` again in the one \
-                     that is to stay the primary"
-                )));
-            }
-            Some((state, _)) if state.is_mirror() => {}
-            _ => drop(self.hand_over_topics(name, &topics)),
-        }
-        Ok(Some(self.with_state(Link { config, epoch, ..link.unwrap_or_default() }, LinkState::Mirroring)))
-    }
-
-    /// Makes these topics, as far as they exist and are writable, the ones of the link. Returns whether that is a change.
-    fn hand_over_topics(&mut self, link: &str, topics: &[(TopicId, TopicId)]) -> bool {
-        let mirrors = &self.metadata.mirrors;
-        let mut linked = mirrors.topics.clone();
-        mirrors.attached_to(link).for_each(|(id, _)| drop(linked.remove(&id)));
-
-        for &(id, source_id) in topics {
-            let is_taken = linked.contains_key(&id) && mirrors.role_of(id) != MirrorRole::Primary;
-            let Some(topic) = self.metadata.topic(id).filter(|_| !is_taken) else { continue };
-            let names = topic.settings.iter().map(|(name, _)| name);
-            let settings = names.filter(|name| !TIERING_SETTINGS.contains(name)).map(str::to_owned).collect();
-            linked.insert(
-                id,
-                LinkedTopic { link: link.into(), source_id, settings, was_primary: true, ..Default::default() },
-            );
-        }
-
-        let has_changed = linked != mirrors.topics;
-        if has_changed {
-            self.edit_metadata().mirrors.topics = linked;
-        }
-        has_changed
     }
 }

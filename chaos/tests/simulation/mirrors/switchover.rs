@@ -1,0 +1,138 @@
+//! The bounds of a switchover, and its plan.
+
+use super::{pair::*, *};
+use highwater::{
+    NewQueue, Record,
+    client::{MirrorState, Promotion, PromotionMode},
+};
+use tokio::time::Instant;
+
+/// Starts a switchover that waits for a job, and returns the job.
+async fn switch_over_during_a_job(east: &Site, west: &Site) -> impl Sized {
+    east.admin.ensure_queue(NewQueue::new(BILLING, [ORDERS])).await.unwrap();
+    east.write(&ORDERS, &["long"]).await;
+    let mut jobs = east.client.worker(BILLING).topics([ORDERS]).jobs().await.unwrap();
+    let job = jobs.next().await.unwrap().unwrap();
+    west.wait_until_copied().await;
+
+    let plan = west.promote(PromotionMode::Switchover).await;
+    east.wait_for_state(MirrorState::Draining).await;
+    assert!(plan.notes.iter().any(|note| note.contains("hold jobs") && note.contains("orders")), "{plan:?}");
+    (jobs, job)
+}
+
+#[test]
+fn switchover_that_waits_too_long_shows_on_both_clusters_and_is_cancelled() {
+    on_pair(async |east, west| {
+        let _job = switch_over_during_a_job(east, west).await;
+        sleep(Duration::from_secs(5)).await;
+        for site in [east, west] {
+            let problems = site.admin.cluster_health().await.unwrap().mirror_problems;
+            assert!(problems.iter().any(|problem| problem.contains("switchover")), "{problems:?}");
+        }
+
+        let status = west.wait_for_state(MirrorState::Mirroring).await;
+        assert!(status.notes.iter().any(|note| note.contains("cancelled") && note.contains("orders")), "{status:?}");
+        east.write(&RESULTS, &["later"]).await;
+        west.wait_until_copied().await;
+        assert_eq!(west.values(&RESULTS).await, ["later"]);
+    });
+}
+
+#[test]
+fn source_reopens_by_itself_if_the_standby_is_lost_during_a_switchover() {
+    on_pair(async |east, west| {
+        let job = switch_over_during_a_job(east, west).await;
+        west.stop();
+        drop(job);
+        east.wait_for_state(MirrorState::Reversed).await;
+        east.write(&RESULTS, &["later"]).await;
+
+        // The standby must not continue an attempt that the source has ended.
+        west.start().await;
+        west.wait_for_state(MirrorState::Mirroring).await;
+        assert_eq!(status(&east.admin).await.unwrap().state, MirrorState::Reversed);
+        west.switch_over().await;
+        assert_eq!(west.values(&RESULTS).await, ["later"]);
+    });
+}
+
+#[test]
+fn switchover_copies_the_backlog_before_it_stops_writers() {
+    on_pair(async |east, west| {
+        east.admin.ensure_queue(NewQueue::new(BILLING, [ORDERS])).await.unwrap();
+        west.set_throttled(true).await;
+        east.write_backlog(&RESULTS).await;
+        west.promote(PromotionMode::Switchover).await;
+
+        let stopped = async {
+            while status(&east.admin).await.is_none() {
+                sleep(Duration::from_millis(20)).await;
+            }
+            Instant::now()
+        };
+        let stopped_at = timeout(WAIT_TIMEOUT * 3, stopped).await.unwrap();
+        let write = async || west.client.publish(Record::new(ORDERS, "new")).await.ok();
+        wait_for("a write", write).await.unwrap();
+        let pause = stopped_at.elapsed();
+        assert!(pause < Duration::from_secs(8), "{pause:?}");
+        assert_eq!(west.values(&RESULTS).await.len(), BACKLOG_RECORDS);
+    });
+}
+
+#[test]
+fn switchover_works_towards_a_rebuilt_cluster() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["first"]).await;
+        west.wait_until_copied().await;
+        east.stop();
+        west.promote(PromotionMode::Forced).await;
+
+        let rebuilt = Site::new(west.cluster.start_second_cluster().await).await;
+        rebuilt.mirror(west).await;
+        rebuilt.switch_over().await;
+        rebuilt.write(&ORDERS, &["second"]).await;
+        west.wait_until_copied().await;
+        assert_eq!(west.values(&ORDERS).await, ["first", "second"]);
+    });
+}
+
+#[test]
+fn topic_that_the_source_has_deleted_does_not_block_a_switchover() {
+    on_pair(async |east, west| {
+        east.admin.delete_topic(&RESULTS).await.unwrap();
+        sleep(Duration::from_secs(60)).await;
+        let plan = west.promote(PromotionMode::Switchover).await;
+        assert!(plan.notes.iter().any(|note| note.contains("source lacks") && note.contains("results")), "{plan:?}");
+        west.wait_for_state(MirrorState::Reversed).await;
+    });
+}
+
+#[test]
+fn switchover_to_the_mirror_of_a_standby_is_blocked_in_its_plan() {
+    on_pair(async |_, west| {
+        let third = Site::new(west.cluster.start_second_cluster().await).await;
+        third.mirror(west).await;
+        let plan = third.admin.promote_mirror(MIRROR, Promotion::new(PromotionMode::Switchover)).await.unwrap();
+        assert!(plan.blockers.iter().any(|blocker| blocker.contains("not the primary")), "{plan:?}");
+    });
+}
+
+#[test]
+fn drill_on_a_third_cluster_leaves_the_primary_and_the_standby_alone() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["first"]).await;
+        east.commit(1).await;
+        let drill = Site::new(west.cluster.start_second_cluster().await).await;
+        let config = highwater::client::MirrorConfig::new(west.cluster.url(), ["*"]);
+        assert_eq!(drill.admin.create_mirror("drill", config).await.unwrap().blockers, [""; 0]);
+        drill.wait_until_copied().await;
+
+        drill.admin.promote_mirror("drill", Promotion::new(PromotionMode::Forced)).await.unwrap();
+        drill.write(&ORDERS, &["drill"]).await;
+        assert_eq!(drill.committed().await, Some(1));
+        east.write(&ORDERS, &["second"]).await;
+        west.wait_until_copied().await;
+        assert_eq!(west.values(&ORDERS).await, ["first", "second"]);
+    });
+}

@@ -3,6 +3,7 @@
 
 mod from_highwater;
 mod from_kafka;
+mod operator;
 mod pair;
 mod progress;
 mod rejoin;

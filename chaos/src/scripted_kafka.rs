@@ -23,6 +23,21 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
 pub const URL: &str = "kafka://kafka";
 const TRANSACTIONAL: u16 = 1 << 4;
+/// The key of each request, with its highest version in Kafka 2.4 (or −1) and in a recent release.
+const VERSIONS: [(i16, i16, i16); 10] = [
+    (1, 11, 18),
+    (2, 5, 10),
+    (3, 9, 13),
+    (9, 6, 9),
+    (15, 5, 6),
+    (16, 3, 5),
+    (23, 3, 4),
+    (29, 1, 3),
+    (32, 2, 4),
+    (50, -1, 0),
+];
+pub const GROUP_AUTHORIZATION_FAILED: i16 = 30;
+const UNKNOWN_LEADER_EPOCH: i16 = 75;
 
 #[derive(Clone, Default)]
 pub struct Kafka(Rc<RefCell<State>>);
@@ -37,6 +52,18 @@ pub struct State {
     pub offsets: BTreeMap<&'static str, i64>,
     /// The principals that may read the first topic.
     pub readers: Vec<&'static str>,
+    /// The principals that must not read it.
+    pub denied_readers: Vec<&'static str>,
+    /// Groups whose offsets cannot be read, each with its topic and the error code.
+    pub failing_groups: BTreeMap<&'static str, (&'static str, i16)>,
+    /// Whether the user may describe neither the cluster nor all groups.
+    pub hides_groups: bool,
+    /// Whether the broker has the requests of Kafka 2.4, and no topic ids.
+    pub is_old: bool,
+    /// While it is above 0, fetches get no records, but this throttle time.
+    pub throttle_ms: i32,
+    /// The number of fetches so far, and the size that the last one has allowed.
+    pub fetches: (usize, i32),
     pub is_down: bool,
     pub corruption: Option<Corruption>,
     /// The topic that the offsets and the ACLs concern.
@@ -55,6 +82,8 @@ pub struct Topic {
 pub struct Log {
     pub start: i64,
     pub end: i64,
+    /// The error of each fetch.
+    pub error_code: i16,
     epoch: i32,
     /// The epoch and the first offset of each leader after the first.
     elections: Vec<(i32, i64)>,
@@ -67,6 +96,27 @@ impl Log {
     pub fn append(&mut self, records: i64, suffix: &str) {
         let batch = self.build(records, suffix, None);
         self.push(&batch, |_| {});
+    }
+
+    /// Appends a batch as KafkaJS and Sarama write it: without a producer id, but with an epoch and a sequence of 0.
+    pub fn append_with_stray_producer(&mut self, records: i64) {
+        let batch = self.build(records, "", None);
+        self.push(&batch, |header| (header.producer_epoch, header.base_sequence) = (0, 0));
+    }
+
+    /// Appends a message in format 0 or 1.
+    pub fn append_legacy(&mut self, format: u8) {
+        let value = self.end.to_string().into_bytes();
+        let length = |bytes: usize| u32::try_from(bytes).unwrap().to_be_bytes();
+        let timestamp = &self.end.to_be_bytes()[..usize::from(format) * 8];
+        let body = [&[format, 0], timestamp, &length(3), b"key", &length(value.len()), &value].concat();
+        let mut checksum = flate2::Crc::new();
+        checksum.update(&body);
+
+        let bytes =
+            [&self.end.to_be_bytes()[..], &length(4 + body.len()), &checksum.sum().to_be_bytes(), &body].concat();
+        self.end += 1;
+        self.batches.push((self.end, bytes));
     }
 
     pub fn append_in_transaction(&mut self, producer: i64, records: i64) {
@@ -117,15 +167,23 @@ impl Log {
         self.batches.push((self.end, bytes));
     }
 
+    fn end_of_epoch(&self, epoch: i32) -> i64 {
+        self.elections.iter().find(|(later, _)| *later > epoch).map_or(self.end, |(_, first)| *first)
+    }
+
     fn fetch(&self, request: &fetch_request::FetchPartition) -> fetch_response::PartitionData {
         let (offset, epoch) = (request.fetch_offset, request.last_fetched_epoch);
-        let epoch_end = self.elections.iter().find(|(later, _)| *later > epoch).map_or(self.end, |(_, first)| *first);
+        let epoch_end = self.end_of_epoch(epoch);
         let mut data = construct!(fetch_response::PartitionData {
             partition_index: request.partition,
             high_watermark: self.end,
             log_start_offset: self.start,
         });
-        if epoch >= 0 && offset >= self.start && epoch_end < offset {
+        if self.error_code != 0 {
+            data.error_code = self.error_code;
+        } else if request.current_leader_epoch > self.epoch {
+            data.error_code = UNKNOWN_LEADER_EPOCH;
+        } else if epoch >= 0 && offset >= self.start && epoch_end < offset {
             data.diverging_epoch = construct!(fetch_response::EpochEndOffset { epoch, end_offset: epoch_end });
         } else if (self.start..=self.end).contains(&offset) {
             let mut batches =
@@ -206,12 +264,26 @@ fn exchange<R: RequestResponsePair>(frame: &Bytes, respond: impl FnOnce(R) -> R:
 }
 
 impl State {
-    fn respond(&self, frame: &Bytes) -> Vec<u8> {
+    fn respond(&mut self, frame: &Bytes) -> Vec<u8> {
+        let (key, version) = (i16::from(frame[1]), i16::from(frame[3]));
+        let is_too_new = |&(known, old, _): &(i16, i16, i16)| known == key && self.is_old && version > old;
+        assert!(!VERSIONS.iter().any(is_too_new), "version {version} of request {key}");
         match frame[1] {
             1 => exchange(frame, |request| self.fetch(&request)),
             2 => exchange(frame, |request| self.list_offsets(&request)),
             3 => exchange(frame, |_: MetadataRequest| self.metadata()),
-            9 => exchange(frame, |_: OffsetFetchRequest| self.offsets()),
+            9 => exchange(frame, |request| self.offsets(&request)),
+            15 => exchange(frame, |request: DescribeGroupsRequest| {
+                let error_code = if self.hides_groups { GROUP_AUTHORIZATION_FAILED } else { 0 };
+                let describe = |group_id| {
+                    construct!(describe_groups_response::DescribedGroup {
+                        group_id,
+                        error_code,
+                        group_state: "Empty".into()
+                    })
+                };
+                construct!(DescribeGroupsResponse { groups: request.groups.into_iter().map(describe).collect() })
+            }),
             16 => exchange(frame, |_: ListGroupsRequest| {
                 let listed = |id: &&str| {
                     construct!(list_groups_response::ListedGroup {
@@ -219,13 +291,20 @@ impl State {
                         group_state: "Empty".into()
                     })
                 };
-                construct!(ListGroupsResponse { groups: self.offsets.keys().map(listed).collect() })
+                construct!(ListGroupsResponse {
+                    groups: self.offsets.keys().chain(self.failing_groups.keys()).map(listed).collect()
+                })
             }),
             18 => exchange(frame, |_: ApiVersionsRequest| {
-                let fetch =
-                    construct!(api_versions_response::ApiVersion { api_key: 1, min_version: 4, max_version: 18 });
-                construct!(ApiVersionsResponse { api_keys: vec![fetch] })
+                let served = VERSIONS.iter().map(|&(api_key, old, recent)| {
+                    construct!(api_versions_response::ApiVersion {
+                        api_key,
+                        max_version: if self.is_old { old } else { recent }
+                    })
+                });
+                construct!(ApiVersionsResponse { api_keys: served.filter(|api| api.max_version >= 0).collect() })
             }),
+            23 => exchange(frame, |request| self.ends_of_epochs(&request)),
             29 => exchange(frame, |_: DescribeAclsRequest| self.acls()),
             32 => exchange(frame, |_: DescribeConfigsRequest| self.configs()),
             50 => exchange(frame, |_: DescribeUserScramCredentialsRequest| Default::default()),
@@ -255,9 +334,14 @@ impl State {
         construct!(MetadataResponse { brokers, topics: topics.collect() })
     }
 
-    fn fetch(&self, request: &FetchRequest) -> FetchResponse {
+    fn fetch(&mut self, request: &FetchRequest) -> FetchResponse {
+        self.fetches = (self.fetches.0 + 1, request.max_bytes);
+        if self.throttle_ms > 0 {
+            return construct!(FetchResponse { throttle_time_ms: self.throttle_ms });
+        }
         let responses = request.topics.iter().map(|wanted| {
-            let topic = self.topics.values().find(|topic| topic.id == *wanted.topic_id.as_bytes());
+            let by_id = self.topics.values().find(|topic| topic.id == *wanted.topic_id.as_bytes());
+            let topic = by_id.or(self.topics.get(&*wanted.topic));
             let fetch = |it: &fetch_request::FetchPartition| match topic
                 .and_then(|topic| topic.logs.get(usize::try_from(it.partition).ok()?))
             {
@@ -265,6 +349,7 @@ impl State {
                 None => construct!(fetch_response::PartitionData { partition_index: it.partition, error_code: 100 }),
             };
             construct!(fetch_response::FetchableTopicResponse {
+                topic: wanted.topic.clone(),
                 topic_id: wanted.topic_id,
                 partitions: wanted.partitions.iter().map(fetch).collect()
             })
@@ -285,25 +370,57 @@ impl State {
         construct!(ListOffsetsResponse { topics: topics.collect() })
     }
 
-    fn offsets(&self) -> OffsetFetchResponse {
+    fn ends_of_epochs(&self, request: &OffsetForLeaderEpochRequest) -> OffsetForLeaderEpochResponse {
+        use offset_for_leader_epoch_response::*;
+        let topics = request.topics.iter().map(|wanted| {
+            let partitions = wanted.partitions.iter().map(|asked| {
+                let log = &self.topics[&*wanted.topic].logs[usize::try_from(asked.partition).unwrap()];
+                let end_offset = log.end_of_epoch(asked.leader_epoch);
+                construct!(EpochEndOffset { partition: asked.partition, leader_epoch: asked.leader_epoch, end_offset })
+            });
+            construct!(OffsetForLeaderTopicResult { topic: wanted.topic.clone(), partitions: partitions.collect() })
+        });
+        construct!(OffsetForLeaderEpochResponse { topics: topics.collect() })
+    }
+
+    fn offsets(&self, request: &OffsetFetchRequest) -> OffsetFetchResponse {
         use offset_fetch_response::*;
-        let groups = self.offsets.iter().map(|(group, offset)| {
+        // Returns the group's error code, and its topic, offset and error code in partition 0.
+        let look_up = |group: &str| match self.failing_groups.get(group) {
+            Some(&(topic, GROUP_AUTHORIZATION_FAILED)) => (GROUP_AUTHORIZATION_FAILED, topic, -1, 0),
+            Some(&(topic, error_code)) => (0, topic, -1, error_code),
+            None => (0, self.first_topic, self.offsets.get(group).copied().unwrap_or(-1), 0),
+        };
+        if request.groups.is_empty() {
+            let (group_error, topic, committed_offset, error_code) = look_up(&request.group_id);
+            let partitions = vec![construct!(OffsetFetchResponsePartition { committed_offset, error_code })];
+            let topics = vec![construct!(OffsetFetchResponseTopic { name: topic.into(), partitions })];
+            return construct!(OffsetFetchResponse { topics, error_code: group_error });
+        }
+
+        let groups = request.groups.iter().map(|group| {
+            let (group_error, topic, committed_offset, error_code) = look_up(&group.group_id);
             let partitions = vec![construct!(OffsetFetchResponsePartitions {
-                committed_offset: *offset,
+                committed_offset,
+                error_code,
                 committed_leader_epoch: 57
             })];
-            let topics = vec![construct!(OffsetFetchResponseTopics { name: self.first_topic.into(), partitions })];
-            construct!(OffsetFetchResponseGroup { group_id: (*group).into(), topics })
+            let topics = vec![construct!(OffsetFetchResponseTopics { name: topic.into(), partitions })];
+            construct!(OffsetFetchResponseGroup { group_id: group.group_id.clone(), topics, error_code: group_error })
         });
         construct!(OffsetFetchResponse { groups: groups.collect() })
     }
 
     fn acls(&self) -> DescribeAclsResponse {
         use describe_acls_response::*;
-        let acl = |user: &&str| {
-            construct!(AclDescription { principal: (*user).into(), host: "*".into(), operation: 3, permission_type: 3 })
+        if self.hides_groups {
+            return construct!(DescribeAclsResponse { error_code: 31 });
+        }
+        let acl = |user: &str, permission_type| {
+            construct!(AclDescription { principal: user.into(), host: "*".into(), operation: 3, permission_type })
         };
-        let acls = self.readers.iter().map(acl).collect();
+        let denials = self.denied_readers.iter().map(|user| acl(user, 2));
+        let acls = self.readers.iter().map(|user| acl(user, 3)).chain(denials).collect();
         let resource = construct!(DescribeAclsResource {
             resource_type: 2,
             resource_name: self.first_topic.into(),

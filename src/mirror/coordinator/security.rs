@@ -1,12 +1,15 @@
 //! Copies the source's ACLs, and from Highwater also its users, tokens, access keys and quotas.
 //!
-//! **Invariant:** only an item that one of the two clusters has copied from the other, or that is equal in both, is ever
-//! changed or removed.
+//! **Invariants**
+//! - Only an item that one of the two clusters has copied from the other, or that is equal in both, is ever changed or
+//!   removed.
+//! - A copied allow ACL does not stay without a deny ACL that restricts it at the source.
 
 use super::Mirror;
 use crate::{
     COMMAND_TIMEOUT,
     error::{Result, list},
+    source::denials::restricts,
     status::Outcome,
 };
 use highwater_broker::controller::machine::{ChangeSecurity, MirrorEdit};
@@ -79,7 +82,9 @@ impl Copier {
 
         if let Some(changes) = security.changes {
             self.versions = None;
-            let steps = self.plan(mirror, changes, security.copied);
+            let mut steps = self.plan(mirror, changes, security.copied);
+            // The steps may take several commands, of which a later one can fail.
+            steps.sort_by_key(|step| step.stage() != Stage::DenyAcls);
             if let Err(error) = apply_all(mirror, &steps).await {
                 // The next round takes the steps that are left.
                 apply_in_stages(mirror, keep_widened_acls(steps)).await?;
@@ -169,9 +174,31 @@ async fn apply_in_stages(mirror: &Mirror<'_>, mut steps: Vec<Step>) -> Result<()
         for stage in steps.chunk_by(|step, next| step.stage() == next.stage()) {
             result = result.and(apply_all(mirror, stage).await);
         }
+        if result.as_ref().is_err_and(|error| !error.is_transient()) {
+            apply_all(mirror, &revoke_unrestricted(mirror, restrictions)).await?;
+        }
         result?;
     }
     Ok(())
+}
+
+/// Returns the steps that remove the copied allow ACLs whose deny ACLs among `steps` have not found room.
+fn revoke_unrestricted(mirror: &Mirror<'_>, steps: &[Step]) -> Vec<Step> {
+    let metadata = mirror.node.metadata();
+    let Some(link) = metadata.mirrors.links.get(mirror.name) else { return Vec::new() };
+    let missing = steps.iter().filter_map(|step| match step {
+        Step::Own(key, Some(SecurityChange::CreateAcl(acl))) if !link.security.contains(key) => Some(acl),
+        _ => None,
+    });
+    let missing: Vec<_> = missing.collect();
+
+    let revoke = |key: &Binary| match decode(&key.0) {
+        Ok(SecurityChange::DeleteAcl(acl)) if missing.iter().any(|denial| restricts(denial, &acl)) => {
+            Some(Step::Disown(key.clone(), Some(SecurityChange::DeleteAcl(acl))))
+        }
+        _ => None,
+    };
+    link.security.iter().filter_map(revoke).collect()
 }
 
 async fn apply_all(mirror: &Mirror<'_>, steps: &[Step]) -> Result<()> {

@@ -1,5 +1,6 @@
 //! Turns the bytes that a source has sent for a partition into the commands that append them at the same offsets.
 
+use super::legacy::{self, FORMAT_POSITION};
 use crate::{
     error::{Error, Result},
     source::Position,
@@ -7,15 +8,14 @@ use crate::{
 use bytes::Bytes;
 use highwater_broker::partition::machine::{Gap, MirrorStep, mirror_batch};
 use highwater_protocol::{
-    batch::{self, Batch, HEADER_LEN},
+    batch::{Batch, HEADER_LEN, Imported},
     limits,
     types::AppendTimes,
 };
 use highwater_raft::machine::Command;
 
-/// The bytes of a batch's base offset and length, and the position of its format version.
+/// The bytes of a batch's base offset and length.
 const LENGTH_PREFIX_BYTES: usize = 12;
-const MAGIC_POSITION: usize = 16;
 /// The longest gap. Skipping takes one command for every [`Gap::OFFSETS_MAX`] offsets.
 const GAP_OFFSETS_MAX: u64 = 1 << 44;
 /// The memory that a command takes beside its batch, in bytes.
@@ -53,15 +53,7 @@ pub(super) fn convert(mut records: Bytes, from: Position, compaction: Compaction
     // The end and the epoch of the last batch, which may have lost its last records.
     let mut covered = None;
     while *budget > 0 {
-        let offset = converted.end.offset;
-        let import = |bytes: Bytes| {
-            let epoch = batch::Header::read(&bytes).and_then(|header| {
-                Ok((header.partition_leader_epoch, Batch::trusted(bytes)?.import(offset, compaction.allows_gaps)?))
-            });
-            epoch.map_err(|error| Error::Invalid(format!("the source's batch at offset {offset} is invalid: {error}")))
-        };
-        let (epoch, imported) = match split_batch(&mut records, offset).and_then(|bytes| bytes.map(import).transpose())
-        {
+        let (epoch, imported) = match import_next(&mut records, converted.end.offset, compaction.allows_gaps) {
             Ok(Some(imported)) => imported,
             Ok(None) => break,
             Err(error) => {
@@ -80,22 +72,47 @@ pub(super) fn convert(mut records: Bytes, from: Position, compaction: Compaction
     // Consumers need a batch at the end of the log to get past a gap.
     if let Some((end, epoch)) = covered.filter(|(end, _)| *end > converted.end.offset) {
         let mut marker = Vec::from(Batch::gap_marker(end - 1).into_bytes());
-        marker[LENGTH_PREFIX_BYTES..MAGIC_POSITION].copy_from_slice(&epoch.to_be_bytes());
+        marker[LENGTH_PREFIX_BYTES..FORMAT_POSITION].copy_from_slice(&epoch.to_be_bytes());
         converted.append(Batch::trusted(marker.into()).expect("only the epoch has changed"), compaction, budget);
     }
     converted
 }
 
+/// Checks the next batch, or converts the next messages of an old format. Returns them with their leader epoch.
+fn import_next(records: &mut Bytes, offset: u64, allows_gaps: bool) -> Result<Option<(i32, Imported)>> {
+    let invalid = |what: &str, error: &dyn std::fmt::Display| {
+        Error::Invalid(format!("the source's {what} at offset {offset} is invalid: {error}"))
+    };
+    if !legacy::is_next(records) {
+        let Some(bytes) = split_batch(records, offset)? else { return Ok(None) };
+        let import = |batch: Batch| Ok((batch.header().partition_leader_epoch, batch.import(offset, allows_gaps)?));
+        return Batch::trusted(bytes).and_then(import).map(Some).map_err(|error| invalid("batch", &error));
+    }
+
+    let what = "message of format 0 or 1";
+    let Some(batches) = legacy::convert_next(records, offset).map_err(|error| invalid(what, &error))? else {
+        return Ok(None);
+    };
+    let mut all = Imported { batches: Vec::new(), end: offset, split_bytes: 0 };
+    for batch in batches {
+        all.split_bytes += batch.bytes().len();
+        let Imported { batches, end, split_bytes } =
+            batch.import(offset, allows_gaps).map_err(|error| invalid(what, &error))?;
+        all.batches.extend(batches);
+        (all.end, all.split_bytes) = (end, all.split_bytes + split_bytes);
+    }
+    Ok(Some((-1, all)))
+}
+
 /// Returns the next batch; `None` if it is incomplete, as the last one of Kafka's responses may be.
 fn split_batch(records: &mut Bytes, offset: u64) -> Result<Option<Bytes>> {
     let (Some(&[.., a, b, c, d]), Some(&magic)) =
-        (records.first_chunk::<LENGTH_PREFIX_BYTES>(), records.get(MAGIC_POSITION))
+        (records.first_chunk::<LENGTH_PREFIX_BYTES>(), records.get(FORMAT_POSITION))
     else {
         return Ok(None);
     };
     let bytes = u32::from_be_bytes([a, b, c, d]) as usize + LENGTH_PREFIX_BYTES;
     let problem = match magic {
-        0 | 1 => format!("has message format v{magic}, from before Kafka 0.11; delete the source's records up to it"),
         2 if bytes > limits::LARGE_BATCH_BYTES_MAX as usize => {
             format!("has {bytes} bytes, and the limit is {}", limits::LARGE_BATCH_BYTES_MAX)
         }

@@ -10,14 +10,17 @@ mod ages;
 mod batches;
 mod fetch_loop;
 mod history;
+mod legacy;
 mod markers;
 mod partition;
+mod probe;
 mod progress;
 mod queues;
 mod recency;
 mod report;
 
 pub(crate) use partition::Follower;
+pub(crate) use probe::probe;
 pub(crate) use report::STALL_TIMEOUT;
 
 use crate::{

@@ -1,20 +1,24 @@
-//! Checks a mirror before it is created: its name, its config, and what it would copy.
+//! Checks a mirror before it is created: its name and its config, and by trying them, the steps that it would take.
 
 use crate::{
     Node,
     coordinator::{
-        Mirror, groups,
+        Mirror, groups, hand_over,
         topics::{self, Surveyed},
     },
     error::{Error, Result},
-    source::{Protocol, Source, Url},
+    follower,
+    source::{Protocol, Source, Topic, Url},
 };
-use highwater_broker::controller::machine::Link;
+use highwater_broker::controller::{
+    machine::{CreateTopic, Link, MirrorEdit},
+    placement::{node_loads, place},
+};
 use highwater_protocol::{
-    api::{MirrorConfig, MirrorPlan, MirrorState, MirroredTopic},
+    api::{MirrorChange, MirrorConfig, MirrorPlan, MirrorState, MirroredTopic},
     construct,
     copy::{Copier, OLD_SOURCE_NOTE, OLD_TARGET_NOTE},
-    limits::STATE_COPIES_SINCE,
+    limits::{self, STATE_COPIES_SINCE},
     types::NAME_BYTES_MAX,
 };
 use std::collections::BTreeSet;
@@ -23,6 +27,10 @@ const NAME_CHARS_MAX: usize = 64;
 const PATTERNS_MAX: usize = 10_000;
 /// The lowest throttle, in bytes per second. Below it, one fetch would take so long that the mirror seems stalled.
 const THROTTLE_MIN: u64 = 16 << 10;
+/// The topic in which a schema registry keeps its schemas by default.
+const SCHEMAS_TOPIC: &str = "_schemas";
+/// The start of the name under which a source checks a reverse link. The id of the cluster that asks for it follows.
+const REVERSE_CHECK_PREFIX: &str = "reverse-link-to-cluster-";
 
 fn is_name_character(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '.' | '_' | '-')
@@ -73,16 +81,88 @@ pub(super) async fn source(node: &Node, name: &str, config: MirrorConfig) -> Res
     let mirror = Mirror { node, name, link: &link, source: &source };
 
     let mut plan = MirrorPlan::default();
-    for Surveyed { topic, edit } in topics::survey(&mirror).await? {
-        let name = topic.name;
+    if let Some((id, source)) = name.strip_prefix(REVERSE_CHECK_PREFIX).zip(source.as_highwater())
+        && source.describe(name, None).await?.cluster_id.to_string() != id
+    {
+        return Err(Error::Invalid("it leads to a third cluster".into()));
+    }
+
+    let surveyed = topics::survey(&mirror).await?;
+    let copied = check_topics(&mirror, &surveyed, &mut plan);
+    check_patterns(&mirror, &mut plan).await?;
+    follower::probe(node, &source, &copied, |_, _| 0, &mut plan).await;
+    check_groups(&mirror, &copied, &mut plan).await?;
+    if !link.config.skips_security {
+        let advice =
+            |error| Error::Invalid(format!("cannot read the users and ACLs: {error}; --no-security leaves them out"));
+        plan.notes.extend(source.security(name, None).await.map_err(advice)?.notes);
+    }
+    plan.blockers.extend(reverse_link(&mirror).await);
+
+    plan.notes.extend(source.limitations());
+    plan.notes.extend(omissions(node, &link.config));
+    plan.notes.extend(old_source_note(&source).await?);
+    Ok(plan)
+}
+
+/// Lists the topics, and applies this cluster's limits to each and to all together. Returns those that can be created.
+fn check_topics<'a>(mirror: &Mirror<'_>, surveyed: &'a [Surveyed], plan: &mut MirrorPlan) -> Vec<&'a Topic> {
+    let (mut copied, mut created) = (Vec::new(), Vec::new());
+    for Surveyed { topic, edit } in surveyed {
+        let name = topic.name.clone();
         plan.notes.extend(topic.notes.iter().map(|note| format!("topic {name}: {note}")));
-        plan.blockers.extend(
-            edit.and_then(|edit| topics::check(&mirror, edit)).err().map(|error| format!("topic {name}: {error}")),
-        );
+        match edit.clone().and_then(|edit| topics::check(mirror, edit)) {
+            Ok(()) => {
+                copied.push(topic);
+                if let Ok(Some(MirrorEdit::AddTopic(create, ..))) = edit {
+                    created.push(create);
+                }
+            }
+            Err(error) => plan.blockers.push(format!("topic {name}: {error}")),
+        }
         let partition_count = u32::try_from(topic.leaders.len()).unwrap_or(u32::MAX);
         plan.topics.push(construct!(MirroredTopic { name, state: MirrorState::Mirroring, partition_count }));
     }
-    for pattern in &link.config.topics {
+    plan.blockers.extend(check_capacity(mirror.node, &created));
+    copied
+}
+
+/// Places the replicas of all topics as the controller would. Returns a blocker if a node has no room for its share.
+fn check_capacity(node: &Node, topics: &[&CreateTopic]) -> Option<String> {
+    let controller = &node.service.controller;
+    let replicas_max = match controller.feature_level() >= limits::MANY_REPLICAS_SINCE {
+        true => limits::REPLICAS_PER_NODE_MAX,
+        false => limits::LOADED_REPLICAS_MAX,
+    };
+    let before = node_loads(&node.metadata());
+    let mut loads = before.clone();
+    for topic in topics {
+        loads.iter_mut().for_each(|(id, load)| load.avoid = before[id].avoid || topic.avoid.contains(id));
+        for nodes in place(&loads, topic.partitions, topic.replication_factor).into_iter().flatten() {
+            for (position, id) in nodes.into_iter().enumerate() {
+                let load = loads.entry(id).or_default();
+                load.replicas = load.replicas.saturating_add(1);
+                load.leaders = load.leaders.saturating_add((position == 0).into());
+            }
+        }
+    }
+
+    loads.iter().filter(|(id, load)| load.replicas > before[id].replicas).find_map(|(id, load)| {
+        let capacity = controller.replica_health().replica_capacity_of(*id).unwrap_or(u32::MAX).min(replicas_max);
+        (load.replicas > capacity).then(|| {
+            format!(
+                "with all of these topics, node {id} would have {} replicas, and it has room for {capacity}; mirror \
+                 fewer topics, or add nodes or memory",
+                load.replicas
+            )
+        })
+    })
+}
+
+/// Notes the patterns that select nothing, and schemas that none selects.
+async fn check_patterns(mirror: &Mirror<'_>, plan: &mut MirrorPlan) -> Result<()> {
+    let config = &mirror.link.config;
+    for pattern in &config.topics {
         let alone = MirrorConfig::new("", [pattern]);
         if !plan.topics.iter().any(|topic| alone.selects(&topic.name)) {
             plan.notes.push(format!(
@@ -91,17 +171,48 @@ pub(super) async fn source(node: &Node, name: &str, config: MirrorConfig) -> Res
         }
     }
 
-    let groups = source.groups(&groups::selection(&mirror), false).await?;
-    plan.notes.extend(groups::notes(&groups));
-    plan.notes.extend(groups.error.map(|error| format!("some group offsets cannot be read now: {error}")));
-    if !link.config.skips_security {
-        let advice =
-            |error| Error::Invalid(format!("cannot read the users and ACLs: {error}; --no-security leaves them out"));
-        plan.notes.extend(source.security(name, None).await.map_err(advice)?.notes);
+    if !config.selects(SCHEMAS_TOPIC)
+        && mirror.source.topics(None).await?.iter().any(|topic| topic.name == SCHEMAS_TOPIC)
+    {
+        plan.notes.push(format!(
+            "the source has a schema registry's topic {SCHEMAS_TOPIC}, which the mirror does not select; records that \
+             refer to its schemas cannot be decoded without it"
+        ));
     }
-    plan.notes.extend(omissions(node, &link.config));
-    plan.notes.extend(old_source_note(&source).await?);
-    Ok(plan)
+    Ok(())
+}
+
+/// Reads the groups of the topics. A failure that lasts would also stop the promotion.
+async fn check_groups(mirror: &Mirror<'_>, topics: &[&Topic], plan: &mut MirrorPlan) -> Result<()> {
+    let mut selection = groups::selection(mirror);
+    selection.topics.extend(topics.iter().filter_map(|topic| Some((topic.id, topic.name.parse().ok()?))));
+    let groups = mirror.source.groups(&selection, false).await?;
+
+    plan.notes.extend(groups::notes(&groups));
+    match groups.error {
+        Some(error) if error.is_transient() => {
+            plan.notes.push(format!("some group offsets cannot be read now: {error}"))
+        }
+        Some(error) => plan.blockers.push(format!("the group offsets cannot be read: {error}")),
+        None => {}
+    }
+    Ok(())
+}
+
+/// Has the source connect to this cluster with the URL of `--reverse`, if there is one. Returns a blocker if that
+/// fails.
+pub(super) async fn reverse_link(mirror: &Mirror<'_>) -> Option<String> {
+    let source = mirror.source.as_highwater()?;
+    let name = format!("{REVERSE_CHECK_PREFIX}{}", mirror.node.service.broker.cluster_id());
+    let mut config = hand_over::reversed(&mirror.link.config).ok()?;
+    // The topics do not exist here yet, and with a reverse link of its own, the source would ask this cluster in turn.
+    (config.topics, config.exclude, config.reverse) = (vec![name.clone()], Vec::new(), None);
+
+    let problem = match source.alter(&name, MirrorChange::Check(config)).await {
+        Ok(plan) => crate::error::printable(plan.blockers.first()?),
+        Err(error) => error.to_string(),
+    };
+    Some(format!("the source cannot mirror this cluster with the URL of --reverse: {problem}"))
 }
 
 /// Describes what no mirror with this config copies here.

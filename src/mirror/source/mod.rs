@@ -1,5 +1,6 @@
 //! The cluster that a mirror copies, whichever protocol it speaks. Its responses are not trusted.
 
+pub(crate) mod denials;
 mod highwater;
 mod kafka;
 pub(crate) mod reload;
@@ -185,6 +186,14 @@ impl Source {
         }
     }
 
+    /// Describes the protections that the source lacks, as far as its responses so far have shown them.
+    pub(crate) fn limitations(&self) -> Vec<String> {
+        match self {
+            Self::Kafka(source) => source.limitations(),
+            Self::Highwater(_) => Vec::new(),
+        }
+    }
+
     /// Describes the named topics, as far as they exist, or all.
     pub(crate) async fn topics(&self, names: Option<Vec<TopicName>>) -> Result<Vec<Topic>> {
         match self {
@@ -212,7 +221,7 @@ impl Source {
     /// Reads the consumer groups. With `is_final`, an offset that a transaction is about to change is an error.
     pub(crate) async fn groups(&self, selection: &Selection, is_final: bool) -> Result<Groups> {
         match self {
-            Self::Kafka(source) => source.groups(is_final).await,
+            Self::Kafka(source) => source.groups(selection, is_final).await,
             Self::Highwater(source) => source.groups(selection).await,
         }
     }

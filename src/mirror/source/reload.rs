@@ -30,6 +30,7 @@ fn check_files(node: &Node, mirror: &str) -> Result<()> {
         let url = Url::parse(&link.config.source, &node.service.secrets_dir)?;
         url.read_tls_files()?;
         url.read_login()?;
+        url.read_token()?;
     }
     Ok(())
 }

@@ -29,6 +29,8 @@ pub(crate) struct Url {
     ca: Option<PathBuf>,
     pub(super) access: Access,
     pub(super) mechanism: Option<Mechanism>,
+    /// The parameter `common_name`.
+    common_name: Option<bool>,
 }
 
 impl Url {
@@ -52,12 +54,10 @@ impl Url {
         let addresses = hosts.trim_end_matches('/').split(',').map(|host| parse_address(protocol, host));
         let addresses = addresses.collect::<Result<_, _>>()?;
 
-        let (mechanisms, others): (Vec<_>, Vec<_>) = query.split('&').partition(|it| it.starts_with("mechanism="));
-        let mechanism = match mechanisms[..] {
-            [] => None,
-            [parameter] => Some(parse_mechanism(&parameter["mechanism=".len()..])?),
-            _ => return Err("parameter mechanism is given twice".into()),
-        };
+        let mut others: Vec<_> = query.split('&').collect();
+        let mechanism = take_parameter(&mut others, "mechanism")?.map(parse_mechanism).transpose()?;
+        let common_name = take_parameter(&mut others, "common_name")?.map(str::parse).transpose();
+        let common_name = common_name.map_err(|_| "parameter common_name must be true or false")?;
         let (mut ca, mut access) = parse_parameters(&others.join("&"), Path::new(""))?;
         let Access { certificate, key, secret_file, token_file, .. } = &mut access;
         for file in [&mut ca, certificate, key, secret_file, token_file].into_iter().flatten() {
@@ -69,27 +69,38 @@ impl Url {
             *file = secrets_dir.join(&*file);
         }
 
-        let url = Self { protocol, addresses, ca, access, mechanism };
+        let url = Self { protocol, addresses, ca, access, mechanism, common_name };
         url.check_parameters()?;
         Ok(url)
     }
 
     fn check_parameters(&self) -> Result<(), &'static str> {
         let Access { certificate, user, token_file, server_name, transport, .. } = &self.access;
+        let takes_password = self.mechanism.is_some_and(|mechanism| mechanism != Mechanism::OAuthBearer);
+        let has_tls_parameter = certificate.is_some() || server_name.is_some() || self.common_name.is_some();
         match self.protocol {
-            Protocol::Highwater if self.mechanism.is_some() => Err("parameter mechanism is for Kafka only"),
-            Protocol::Highwater => Ok(()),
-            Protocol::Kafka if token_file.is_some() || transport.is_some() => {
-                Err("parameters token_file and transport are for Highwater only")
+            Protocol::Highwater if self.mechanism.is_some() || self.common_name.is_some() => {
+                Err("parameters mechanism and common_name are for Kafka only")
             }
-            Protocol::Kafka if user.is_some() != self.mechanism.is_some() => Err(
+            Protocol::Highwater => Ok(()),
+            Protocol::Kafka if transport.is_some() => Err("parameter transport is for Highwater only"),
+            Protocol::Kafka if self.mechanism == Some(Mechanism::OAuthBearer) && token_file.is_none() => {
+                Err("mechanism oauthbearer needs token_file=FILE, and no user")
+            }
+            Protocol::Kafka if user.is_some() != takes_password => Err(
                 "user and mechanism must be given together; the mechanisms are plain, scram-sha-256 and scram-sha-512",
             ),
-            Protocol::Kafka if self.ca.is_none() && (certificate.is_some() || server_name.is_some()) => {
-                Err("certificate and server_name need TLS; add ca=FILE")
+            Protocol::Kafka if self.ca.is_none() && has_tls_parameter => {
+                Err("certificate, server_name and common_name need TLS; add ca=FILE")
             }
             Protocol::Kafka => Ok(()),
         }
+    }
+
+    /// Whether a Kafka broker's certificate may have its name only as the common name. Stating the name that it must
+    /// have allows that too.
+    pub(super) fn accepts_common_name(&self) -> bool {
+        self.common_name.unwrap_or(self.access.server_name.is_some())
     }
 
     /// Reads the CAs and the client certificate; `None` without TLS.
@@ -105,11 +116,28 @@ impl Url {
         let Some((user, file)) = self.access.user.as_deref().zip(self.access.secret_file.as_ref()) else {
             return Ok(None);
         };
-        // The error of the library would repeat the file's name, which may be the password.
-        let opened =
-            std::fs::File::open(file).map_err(|error| file_error(format!("failed to open secret_file: {error}")))?;
-        Ok(Some((user, highwater_client::read_secret(opened, "secret_file").map_err(file_error)?)))
+        Ok(Some((user, read_secret(file, "secret_file")?)))
     }
+
+    /// Reads the bearer token.
+    pub(super) fn read_token(&self) -> Result<Option<String>> {
+        self.access.token_file.as_ref().map(|file| read_secret(file, "token_file")).transpose()
+    }
+}
+
+fn read_secret(file: &Path, parameter: &str) -> Result<String> {
+    // The error of the library would repeat the file's name, which may be the secret.
+    let opened =
+        std::fs::File::open(file).map_err(|error| file_error(format!("failed to open {parameter}: {error}")))?;
+    highwater_client::read_secret(opened, parameter).map_err(file_error)
+}
+
+/// Removes a parameter that only mirrors have, and returns its value.
+fn take_parameter<'a>(parameters: &mut Vec<&'a str>, name: &str) -> Result<Option<&'a str>, String> {
+    let value_of = |parameter: &&'a str| parameter.strip_prefix(name)?.strip_prefix('=');
+    let values: Vec<_> = parameters.iter().filter_map(value_of).collect();
+    parameters.retain(|parameter| value_of(parameter).is_none());
+    if values.len() > 1 { Err(format!("parameter {name} is given twice")) } else { Ok(values.first().copied()) }
 }
 
 fn file_error(error: impl std::fmt::Display) -> Error {
@@ -127,8 +155,8 @@ fn parse_address(protocol: Protocol, host: &str) -> Result<String, String> {
 }
 
 fn parse_mechanism(name: &str) -> Result<Mechanism, &'static str> {
-    let mechanism = Mechanism::from_name(&name.to_ascii_uppercase()).filter(|it| *it != Mechanism::OAuthBearer);
-    mechanism.ok_or("the mechanism must be plain, scram-sha-256 or scram-sha-512")
+    let mechanism = Mechanism::from_name(&name.to_ascii_uppercase());
+    mechanism.ok_or("the mechanism must be plain, scram-sha-256, scram-sha-512 or oauthbearer")
 }
 
 #[cfg(test)]
@@ -162,6 +190,11 @@ mod tests {
             ("kafka://a?user=me&mechanism=plain&secret_file=..%2Fs3cret", "without a directory"),
             ("highwater://a?ca=..", "without a directory"),
             ("kafka://a?certificate=c&key=k", "need TLS"),
+            ("kafka://a?common_name=true", "need TLS"),
+            ("kafka://a?ca=c&common_name=s3cret", "true or false"),
+            ("highwater://a?ca=c&common_name=true", "Kafka only"),
+            ("kafka://a?mechanism=oauthbearer", "needs token_file"),
+            ("kafka://a?mechanism=plain&token_file=s3cret", "user and mechanism"),
         ] {
             let message = parse(url).unwrap_err().to_string();
             assert!(message.contains(cause) && !message.contains("s3"), "{url}: {message}");

@@ -14,6 +14,8 @@ pub struct Builder {
     producer: Option<Producer>,
     records: Vec<u8>,
     count: u32,
+    /// The offsets between the records that have none.
+    skipped: u32,
     base_timestamp: i64,
     max_timestamp: i64,
 }
@@ -90,6 +92,12 @@ impl Builder {
         self
     }
 
+    /// Leaves a gap before the next record, as compaction does. The batch must span fewer than 2^31 offsets.
+    #[doc(hidden)]
+    pub fn skip_offsets(&mut self, count: u32) {
+        self.skipped += count;
+    }
+
     /// Appends a record; `timestamp` in milliseconds since 1970.
     pub fn push(
         &mut self,
@@ -120,7 +128,7 @@ impl Builder {
         varint::put(out, len_to_i64(body_len));
         out.push(0);
         varint::put(out, timestamp.wrapping_sub(base_timestamp));
-        varint::put(out, i64::from(self.count));
+        varint::put(out, i64::from(self.count + self.skipped));
         put_field(out, key);
         put_field(out, value);
         varint::put(out, len_to_i64(headers.len()));
@@ -194,7 +202,7 @@ impl Builder {
             magic: 2,
             crc: 0,
             attributes: u16::from(codec.id()),
-            last_offset_delta: count - 1,
+            last_offset_delta: count - 1 + self.skipped.cast_signed(),
             base_timestamp: self.base_timestamp,
             max_timestamp: self.max_timestamp,
             producer_id: self.producer.map_or(-1, |p| p.id.0),
@@ -221,7 +229,7 @@ impl Builder {
     fn body_len(&self, delta: i64, key: Option<&[u8]>, value: Option<&[u8]>, headers: &[RecordHeader]) -> usize {
         let header_lens = headers.iter().map(|h| field_len(Some(h.name.as_bytes())) + field_len(h.value.as_deref()));
         1 + varint::encoded_len(delta)
-            + varint::encoded_len(i64::from(self.count))
+            + varint::encoded_len(i64::from(self.count + self.skipped))
             + field_len(key)
             + field_len(value)
             + varint::encoded_len(len_to_i64(headers.len()))

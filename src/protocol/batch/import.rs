@@ -3,7 +3,8 @@
 //! Kafka's log has batches that no producer sends: compaction leaves gaps in them, empties them, and marks them with a
 //! delete horizon. The bytes are not trusted.
 
-use super::{Batch, BatchError, Compression, Header, header::CONTROL};
+use super::{Batch, BatchError, Compression, HEADER_LEN, Header, RecordsError, compression::Codec, header::CONTROL};
+use bytes::Bytes;
 
 /// The attribute that says that the base timestamp is the time at which tombstones expire. The records' deltas count
 /// from it either way.
@@ -96,6 +97,26 @@ impl Batch {
         let parts = runs.chunks(if stays_whole { runs.len() } else { 1 });
         imported.batches.extend(parts.filter_map(|runs| batch.part(runs, from, true)));
         Ok(imported)
+    }
+
+    /// Decompresses the value of a message in format 0 or 1, whose codecs have the ids of today's.
+    #[doc(hidden)]
+    pub fn decompress_legacy(codec: u8, value: &Bytes) -> Result<Bytes, RecordsError> {
+        let unknown = RecordsError::Malformed { index: 0, position: 0, what: "unknown codec" };
+        Codec::from_id(codec).ok_or(unknown)?.decompress(value)
+    }
+
+    /// Compresses an uncompressed batch like a copy of records that had this codec, if it gains from that.
+    #[doc(hidden)]
+    pub fn compressed_like(self, codec: u8) -> Self {
+        debug_assert_eq!(self.header.codec(), Ok(Codec::NONE));
+        match Codec::from_id(codec).and_then(|codec| codec.compress_copy(&self.bytes[HEADER_LEN..])) {
+            Some((codec, records)) => Self::assemble(
+                Header { attributes: self.header.attributes | u16::from(codec), ..self.header },
+                &records,
+            ),
+            None => self,
+        }
     }
 
     /// Whether this is the marker of a transaction, in the form that readers expect.

@@ -45,7 +45,10 @@ pub use file_watcher::FileWatcher;
 pub use make::{Authority, CLIENT_FOR_DAYS_DEFAULT, FOR_DAYS_DEFAULT, Issued, Names};
 #[cfg(feature = "node")]
 #[doc(hidden)]
-pub use {make::keep_replaced_certificate, users::UserPattern};
+pub use {
+    make::keep_replaced_certificate,
+    users::{UserPattern, common_name_in},
+};
 
 use crate::limits;
 use ring::hmac;
@@ -163,6 +166,12 @@ impl Roots {
     /// Parses a PEM text of one or more CA certificates.
     pub fn from_pem(ca: &str) -> Result<Self, TlsError> {
         Self::parse(ca.as_bytes(), "the CA")
+    }
+
+    /// Returns the CAs, for a verifier of another crate.
+    #[doc(hidden)]
+    pub fn store(&self) -> Arc<RootCertStore> {
+        self.0.clone()
     }
 
     fn parse(ca: &[u8], name: &str) -> Result<Self, TlsError> {

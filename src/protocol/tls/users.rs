@@ -61,6 +61,12 @@ impl UserPattern {
     }
 }
 
+/// Returns the common name of a certificate's subject, if it has exactly one.
+pub fn common_name_in(certificate: &CertificateDer<'_>) -> Option<String> {
+    // Unlike `EndEntityCert`, it reads X.509 version 1 too.
+    common_name(&attributes(&webpki::anchor_from_trusted_cert(certificate).ok()?.subject)?)
+}
+
 /// Returns the types and values of a subject's attributes.
 fn attributes(subject: &[u8]) -> Option<Vec<Attribute>> {
     let name = yasna::construct_der(|writer| writer.write_sequence(|writer| writer.next().write_der(subject)));

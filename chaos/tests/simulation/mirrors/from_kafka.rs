@@ -1,13 +1,16 @@
 //! Mirrors of a Kafka broker, with the faults that other mirroring tools have had.
 
+mod checks;
+mod old_sources;
+
 use super::*;
 use highwater::{
     GroupName, NewTopic, Position, Record,
-    client::{ClusterChange, ErrorCode, MirrorConfig, MirrorState, Promotion, PromotionMode},
+    client::{ClusterChange, ErrorCode, MirrorConfig, MirrorPlan, MirrorState, Promotion, PromotionMode},
     testing::{AmqpMessage, AmqpSession, RocketmqConnection},
     types::{TransactionOutcome, security::AclFilter},
 };
-use highwater_chaos::scripted_kafka::{Kafka, Log, URL};
+use highwater_chaos::scripted_kafka::{GROUP_AUTHORIZATION_FAILED, Kafka, Log, URL};
 use highwater_protocol::construct;
 use tokio::time::Instant;
 
@@ -32,6 +35,10 @@ impl Fixture {
         let plan = self.admin.create_mirror(MIRROR, MirrorConfig::new(URL, ["order*"])).await.unwrap();
         assert_eq!(plan.blockers, [""; 0]);
         self.copied().await;
+    }
+
+    async fn check(&self) -> MirrorPlan {
+        self.admin.check_mirror(MIRROR, MirrorConfig::new(URL, ["order*"])).await.unwrap()
     }
 
     async fn copied(&self) -> MirrorStatus {
@@ -384,7 +391,7 @@ fn throttle_limits_the_rate() {
 #[test]
 fn bad_batch_stops_only_its_partition_and_names_the_offset() {
     let faults: [(usize, u8, &str); 4] = [
-        (16, 1, "has message format v1"),
+        (16, 1, "format 0 or 1 at offset 1 is invalid: its checksum is wrong"),
         (16, 9, "is malformed"),
         (8, 0x7f, "and the limit is"),
         (70, 0xff, "is invalid"),
@@ -402,7 +409,8 @@ fn bad_batch_stops_only_its_partition_and_names_the_offset() {
 
         let partitions = status(&it.admin).await.unwrap().topics.remove(0).partitions;
         for (partition, (.., cause)) in partitions.iter().zip(faults) {
-            assert_contains(partition.problem.as_ref().unwrap(), "stopped: the source's batch at offset 1");
+            assert_contains(partition.problem.as_ref().unwrap(), "stopped: the source's ");
+            assert_contains(partition.problem.as_ref().unwrap(), " at offset 1 ");
             assert_contains(partition.problem.as_ref().unwrap(), cause);
         }
         assert_eq!(it.offsets().await, [0, 0, 0, 0, 0, 1]);

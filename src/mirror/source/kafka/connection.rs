@@ -1,6 +1,9 @@
 //! One connection to a Kafka broker: TLS, SASL, and one request at a time.
 
-use super::{FETCH_VERSION, Kafka, check};
+use super::{
+    Kafka, check, tls, unsupported,
+    versions::{Request, Versions},
+};
 use crate::{
     Network,
     error::{Error, Result, printable},
@@ -9,13 +12,12 @@ use crate::{
 use bytes::{Bytes, BytesMut};
 use highwater_protocol::{
     clock, construct, limits,
-    sasl::{Mechanism, scram},
-    tls,
+    sasl::{Mechanism, messages, scram},
     types::security::ScramMechanism,
 };
 use kafka_wire::{
-    ApiVersionsRequest, FetchRequest, KafkaRequest as _, OutboundFrameLimits, RequestResponsePair, ResponseHeader,
-    SaslAuthenticateRequest, SaslHandshakeRequest, encode_request, response_header_version_for,
+    ApiVersionsRequest, FetchRequest, KafkaRequest as _, OutboundFrameLimits, ResponseHeader, SaslAuthenticateRequest,
+    SaslHandshakeRequest, encode_request, response_header_version_for,
 };
 use kafka_wire_core::{ApiVersion, DecodeLimits, Decoder, KafkaDecode as _};
 use rustls::pki_types::ServerName;
@@ -31,6 +33,8 @@ use tokio::{
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time that a response may wait for room in the node's pool.
 const POOL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Longest throttle time that is followed.
+const THROTTLE_MAX: Duration = Duration::from_secs(60);
 /// The largest response to a fetch, whose first batch may exceed the requested size.
 const FETCH_RESPONSE_BYTES_MAX: u32 = limits::LARGE_BATCH_BYTES_MAX + limits::FETCH_BYTES_MAX;
 /// The largest other response. Decoded, it can take ten times as much memory.
@@ -51,18 +55,32 @@ pub(super) struct Connection {
     correlation_id: i32,
     /// The time from which the broker may end the session.
     expires_at: Option<Instant>,
+    /// The API key of the last request, and the time until which the broker reads no other because of a quota.
+    throttle: Option<(i16, Instant)>,
+    pub(super) versions: Versions,
 }
 
 impl Connection {
-    pub(super) async fn open(address: &str, Kafka { url, network, pool, .. }: &Kafka) -> Result<Self> {
+    pub(super) async fn open(address: &str, Kafka { url, network, pool, limitations, .. }: &Kafka) -> Result<Self> {
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect(address, url, network.as_deref())).await;
         let stream = connected.map_err(|_| unreachable(address, "timed out"))??;
-        let mut connection =
-            Self { stream, address: address.into(), pool: pool.clone(), correlation_id: 0, expires_at: None };
-        let checked = tokio::time::timeout(CONNECT_TIMEOUT, connection.check_version()).await;
-        checked.map_err(|_| unreachable(address, "timed out"))??;
+        let mut connection = Self {
+            stream,
+            address: address.into(),
+            pool: pool.clone(),
+            correlation_id: 0,
+            expires_at: None,
+            throttle: None,
+            versions: Versions::default(),
+        };
+        let request = ApiVersionsRequest::default();
+        let response = tokio::time::timeout(CONNECT_TIMEOUT, connection.call(0, &request)).await;
+        connection.versions = Versions::new(&response.map_err(|_| unreachable(address, "timed out"))??.0);
+        limitations.borrow_mut().extend(connection.versions.limitations());
 
-        if let Some(((user, password), mechanism)) = url.read_login()?.zip(url.mechanism) {
+        if let Some(token) = url.read_token()? {
+            connection.log_in_with_token(&token).await?;
+        } else if let Some(((user, password), mechanism)) = url.read_login()?.zip(url.mechanism) {
             connection.log_in(mechanism, user, &password).await?;
         }
         Ok(connection)
@@ -72,8 +90,13 @@ impl Connection {
         self.expires_at.is_some_and(|time| clock::now() >= time)
     }
 
+    /// Returns the API key and the end of a throttle time that has not passed.
+    pub(super) fn throttle(&self) -> Option<(i16, Instant)> {
+        self.throttle.filter(|(_, until)| clock::now() < *until)
+    }
+
     /// Sends a request. Returns the response with its share of the node's pool.
-    pub(super) async fn call<R: RequestResponsePair>(
+    pub(super) async fn call<R: Request>(
         &mut self,
         version: i16,
         request: &R,
@@ -97,7 +120,12 @@ impl Connection {
             Ok((header.correlation_id, R::Response::decode(&mut decoder, version)?))
         });
         match decoded {
-            Ok((correlation_id, response)) if correlation_id == self.correlation_id => Ok((response, permit)),
+            Ok((correlation_id, response)) if correlation_id == self.correlation_id => {
+                let throttle_ms = u64::try_from(R::throttle_ms(&response, version.value())).ok().filter(|ms| *ms > 0);
+                let until = throttle_ms.map(|ms| clock::now() + Duration::from_millis(ms).min(THROTTLE_MAX));
+                self.throttle = until.map(|until| (R::API_KEY.value(), until));
+                Ok((response, permit))
+            }
             Ok(_) => Err(self.malformed(format!("it does not belong to the {}", R::NAME))),
             Err(error) => Err(self.malformed(error)),
         }
@@ -138,21 +166,14 @@ impl Connection {
         Error::Invalid(format!("{} has sent a malformed response: {}", self.address, printable(reason)))
     }
 
-    async fn check_version(&mut self) -> Result<()> {
-        let (response, _) = self.call(0, &ApiVersionsRequest::default()).await?;
-        let fetch = response.api_keys.iter().find(|api| api.api_key == FetchRequest::API_KEY.value());
-        if fetch.is_some_and(|api| (api.min_version..=api.max_version).contains(&FETCH_VERSION)) {
-            return Ok(());
-        }
-        Err(Error::Invalid(format!(
-            "{} lacks version {FETCH_VERSION} of Fetch; a mirror needs Kafka 3.1 or later",
-            self.address
-        )))
+    async fn call_negotiated<R: Request>(&mut self, request: &R) -> Result<R::Response> {
+        let version = self.versions.of::<R>().ok_or_else(|| unsupported::<R>(&self.address))?;
+        Ok(self.call(version, request).await?.0)
     }
 
-    async fn log_in(&mut self, mechanism: Mechanism, user: &str, password: &str) -> Result<()> {
-        let (handshake, _) =
-            self.call(1, &construct!(SaslHandshakeRequest { mechanism: mechanism.name().into() })).await?;
+    async fn choose_mechanism(&mut self, mechanism: Mechanism) -> Result<()> {
+        let handshake =
+            self.call_negotiated(&construct!(SaslHandshakeRequest { mechanism: mechanism.name().into() })).await?;
         if handshake.error_code != 0 {
             let offered = Some(crate::error::list(&handshake.mechanisms)).filter(|list| !list.is_empty());
             let offered = offered.as_deref().unwrap_or("no SASL on this port");
@@ -162,7 +183,23 @@ impl Connection {
                 mechanism.name()
             )));
         }
+        Ok(())
+    }
 
+    async fn log_in_with_token(&mut self, token: &str) -> Result<()> {
+        self.choose_mechanism(Mechanism::OAuthBearer).await?;
+        // A broker rejects a token with a challenge, not with an error code.
+        if self.authenticate(messages::bearer(token)).await?.is_empty() {
+            return Ok(());
+        }
+        Err(Error::Invalid(format!(
+            "{} has rejected the token; put a valid one into token_file on every node",
+            self.address
+        )))
+    }
+
+    async fn log_in(&mut self, mechanism: Mechanism, user: &str, password: &str) -> Result<()> {
+        self.choose_mechanism(mechanism).await?;
         let hash = match mechanism {
             Mechanism::ScramSha256 => ScramMechanism::Sha256,
             Mechanism::ScramSha512 => ScramMechanism::Sha512,
@@ -177,7 +214,8 @@ impl Connection {
     }
 
     async fn authenticate(&mut self, message: Vec<u8>) -> Result<Bytes> {
-        let (response, _) = self.call(2, &construct!(SaslAuthenticateRequest { auth_bytes: message.into() })).await?;
+        let response =
+            self.call_negotiated(&construct!(SaslAuthenticateRequest { auth_bytes: message.into() })).await?;
         // The broker's message is left out: it could repeat the password.
         check(response.error_code, &format!("the login at {}", self.address))?;
         let lifetime_ms = u32::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
@@ -197,14 +235,15 @@ async fn connect(address: &str, url: &Url, network: Option<&dyn Network>) -> Res
 
     let tls_error =
         |error: &dyn std::fmt::Display| Error::Invalid(format!("TLS with {address} failed: {}", printable(error)));
-    let config =
-        tls::client_config_for(rustls::ALL_VERSIONS, &roots, identity.as_ref()).map_err(|error| tls_error(&error))?;
+    let config = tls::client_config(url, &roots, identity.as_ref()).map_err(|error| tls_error(&error))?;
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(url.access.server_name.as_deref().unwrap_or(host).to_owned());
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
     match connector.connect(name.map_err(|error| tls_error(&error))?, socket).await {
         Ok(stream) => Ok(Box::new(stream)),
-        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => Err(tls_error(&error)),
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            Err(tls::handshake_error(address, url, &error))
+        }
         Err(error) => Err(unreachable(address, format!("{error} (does this port use TLS?)"))),
     }
 }

@@ -1,33 +1,37 @@
 //! A Kafka cluster as a source. General clients hide batches and markers, so this one sends the requests itself, in
-//! versions that Kafka has had since 3.1.
+//! the highest versions that it shares with each broker.
 
 mod connection;
+mod epochs;
 mod fetch;
 mod groups;
+mod metadata;
 mod security;
 mod settings;
+mod tls;
+mod versions;
 
-use super::{Leader, Topic, Url};
+use super::{Leader, Position, Url};
 use crate::{
     Network, Node,
-    error::{Error, Result, printable},
+    error::{Error, Result},
 };
 use connection::Connection;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use highwater_protocol::{
-    construct,
-    types::{Address, TopicId, TopicName},
+use highwater_broker::controller::Controller;
+use highwater_protocol::types::TopicPartition;
+use std::{
+    cell::{Cell, RefCell},
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
 };
-use kafka_wire::{
-    MetadataRequest, RequestResponsePair, metadata_request::MetadataRequestTopic,
-    metadata_response::MetadataResponseTopic,
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
 };
-use std::{cell::RefCell, collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use versions::{Limitation, Request};
 
-/// The first version with topic ids, which show that a topic has been recreated.
-const FETCH_VERSION: i16 = 13;
-const BROKERS_MAX: usize = 1_000;
 /// Time after which a request that any broker can serve is sent to the next one too.
 const HEDGE_DELAY: Duration = Duration::from_secs(2);
 const UNKNOWN_TOPIC_OR_PARTITION: i16 = 3;
@@ -36,12 +40,21 @@ pub(crate) struct Kafka {
     url: Url,
     network: Option<Arc<dyn Network>>,
     pool: Arc<Semaphore>,
+    controller: Controller,
     /// The address of each broker, from the latest metadata.
     brokers: RefCell<BTreeMap<u32, String>>,
     /// The connections without a request in flight, by address.
     idle: RefCell<BTreeMap<String, Vec<Connection>>>,
     /// The address that has last responded to a request for any broker.
     preferred: RefCell<Option<String>>,
+    /// The size of fetches from each broker whose quota has recently held one back.
+    throttled_fetch_bytes: RefCell<BTreeMap<u32, u32>>,
+    /// The protections that any broker has lacked.
+    limitations: RefCell<BTreeSet<Limitation>>,
+    /// The leader and the position at which each partition was last found not to have diverged.
+    compared: RefCell<BTreeMap<TopicPartition, (Leader, Position)>>,
+    /// Whether listings may lack groups, and the time until which that is taken to hold.
+    hides_groups: Cell<Option<(bool, Instant)>>,
 }
 
 impl Kafka {
@@ -51,20 +64,60 @@ impl Kafka {
             url,
             network,
             pool,
+            controller: node.service.controller.clone(),
             brokers: RefCell::default(),
             idle: RefCell::default(),
             preferred: RefCell::default(),
+            throttled_fetch_bytes: RefCell::default(),
+            limitations: RefCell::default(),
+            compared: RefCell::default(),
+            hides_groups: Cell::default(),
         }
     }
 
-    async fn call<R: RequestResponsePair>(
+    pub(super) fn limitations(&self) -> Vec<String> {
+        let mut limitations = self.limitations.borrow().clone();
+        if limitations.contains(&Limitation::NoTopicIds) {
+            limitations.remove(&Limitation::FetchesByName);
+        }
+        limitations.into_iter().map(|limitation| limitation.note().into()).collect()
+    }
+
+    /// Returns the version in which a broker is sent a request; `None` if it serves none that the mirror can use.
+    async fn version<R: Request>(&self, address: &str) -> Result<Option<i16>> {
+        let version_of = |connection: &Connection| connection.versions.of::<R>();
+        if let Some(version) = self.idle.borrow().get(address).and_then(|idle| idle.last()).map(version_of) {
+            return Ok(version);
+        }
+        let connection = Connection::open(address, self).await?;
+        let version = version_of(&connection);
+        self.idle.borrow_mut().entry(address.into()).or_default().push(connection);
+        Ok(version)
+    }
+
+    async fn required_version<R: Request>(&self, address: &str) -> Result<i16> {
+        let version = self.version::<R>(address).await?;
+        if version.is_none() {
+            // A new connection shows whether the broker has been upgraded.
+            self.idle.borrow_mut().remove(address);
+        }
+        version.ok_or_else(|| unsupported::<R>(address))
+    }
+
+    /// Sends a request whose content does not depend on its version.
+    async fn call<R: Request>(&self, address: &str, request: &R) -> Result<R::Response> {
+        let version = self.required_version::<R>(address).await?;
+        Ok(self.call_in_version(address, version, request).await?.0)
+    }
+
+    /// Returns the response with its share of the node's pool.
+    async fn call_in_version<R: Request>(
         &self,
         address: &str,
         version: i16,
         request: &R,
     ) -> Result<(R::Response, OwnedSemaphorePermit)> {
-        let idle = self.idle.borrow_mut().get_mut(address).and_then(Vec::pop);
-        let mut connection = match idle.filter(|connection| !connection.has_expired()) {
+        let mut connection = match self.take_idle(address, R::API_KEY.value()).await {
             Some(connection) => connection,
             None => Connection::open(address, self).await?,
         };
@@ -78,21 +131,57 @@ impl Kafka {
         response
     }
 
+    /// Waits for the throttle time of the last request with this API key, and returns a connection that the broker
+    /// reads from. Other requests do not wait: a quota of bytes concerns only fetches.
+    async fn take_idle(&self, address: &str, api_key: i16) -> Option<Connection> {
+        let throttles = |idle: &Vec<Connection>| {
+            idle.iter()
+                .filter_map(Connection::throttle)
+                .filter(|(key, _)| *key == api_key)
+                .map(|(_, until)| until)
+                .max()
+        };
+        let until = self.idle.borrow().get(address).and_then(throttles);
+        if let Some(until) = until {
+            tokio::time::sleep_until(until).await;
+        }
+
+        let mut idle = self.idle.borrow_mut();
+        let idle = idle.get_mut(address)?;
+        idle.retain(|connection| !connection.has_expired());
+        let position = idle.iter().rposition(|connection| connection.throttle().is_none())?;
+        Some(idle.remove(position))
+    }
+
     /// Sends a request to one broker after the other, until one responds.
-    async fn call_any<R: RequestResponsePair>(&self, version: i16, request: &R) -> Result<R::Response> {
+    async fn call_any<R: Request>(&self, request: &R) -> Result<R::Response> {
+        self.try_brokers(async |address| self.call(address, request).await).await
+    }
+
+    /// Like [`call_any`](Self::call_any), for a request that not all brokers serve. Returns `None` if this one does
+    /// not.
+    async fn call_optional<R: Request>(&self, request: &R) -> Result<Option<R::Response>> {
+        self.try_brokers(async |address| match self.version::<R>(address).await? {
+            Some(version) => Ok(Some(self.call_in_version(address, version, request).await?.0)),
+            None => Ok(None),
+        })
+        .await
+    }
+
+    async fn try_brokers<T>(&self, call: impl AsyncFn(&str) -> Result<T>) -> Result<T> {
         let mut addresses = Vec::from_iter(self.preferred.take());
         for address in self.url.addresses.iter().chain(self.brokers.borrow().values()) {
             addresses.extend(Some(address.clone()).filter(|address| !addresses.contains(address)));
         }
 
+        let call = &call;
         let mut addresses = addresses.into_iter();
         let mut attempts = FuturesUnordered::new();
         let mut first_error = None;
         loop {
-            attempts
-                .extend(addresses.next().map(async |address| (self.call(&address, version, request).await, address)));
+            attempts.extend(addresses.next().map(|address| async move { (call(&address).await, address) }));
             match tokio::time::timeout(HEDGE_DELAY, attempts.next()).await {
-                Ok(Some((Ok((response, _)), address))) => {
+                Ok(Some((Ok(response), address))) => {
                     self.preferred.replace(Some(address));
                     return Ok(response);
                 }
@@ -108,52 +197,15 @@ impl Kafka {
         let address = self.brokers.borrow().get(&broker).cloned();
         address.ok_or_else(|| Error::Unavailable(format!("the source does not list its broker {broker}")))
     }
-
-    pub(super) async fn topics(&self, names: Option<Vec<TopicName>>) -> Result<Vec<Topic>> {
-        let to_request = |name: &TopicName| construct!(MetadataRequestTopic { name: Some(name.as_str().into()) });
-        let topics = names.map(|names| names.iter().map(to_request).collect());
-        let response =
-            self.call_any(12, &construct!(MetadataRequest { topics, allow_auto_topic_creation: false })).await?;
-
-        let brokers = response.brokers.iter().take(BROKERS_MAX).filter_map(|broker| {
-            let (host, port) = (broker.host.trim_matches(['[', ']']), broker.port);
-            let address = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-            Some((u32::try_from(broker.node_id).ok()?, printable(address.parse::<Address>().ok()?)))
-        });
-        let brokers: BTreeMap<_, _> = brokers.collect();
-        let is_known = |address: &String| brokers.values().chain(&self.url.addresses).any(|known| known == address);
-        self.idle.borrow_mut().retain(|address, _| is_known(address));
-        self.brokers.replace(brokers);
-
-        let existing =
-            response.topics.into_iter().filter(|it| !it.is_internal && it.error_code != UNKNOWN_TOPIC_OR_PARTITION);
-        Ok(existing.map(to_topic).collect())
-    }
 }
 
-fn to_topic(topic: MetadataResponseTopic) -> Topic {
-    let mut leaders = vec![None; topic.partitions.len()];
-    for partition in &topic.partitions {
-        let leader = u32::try_from(partition.leader_id).ok().zip(u64::try_from(partition.leader_epoch).ok());
-        if let Some(slot) = usize::try_from(partition.partition_index).ok().and_then(|index| leaders.get_mut(index)) {
-            *slot = leader.map(|(node, epoch)| Leader { node, epoch });
-        }
-    }
-
-    let id = TopicId(*topic.topic_id.as_bytes());
-    let lacks_id = || {
-        (id.0 == [0; 16])
-            .then(|| Error::Invalid("it has no id at the source; a mirror needs Kafka 3.1 or later".into()))
-    };
-    let replicas = topic.partitions.iter().map(|partition| partition.replica_nodes.len()).min();
-    Topic {
-        name: printable(topic.name.as_deref().unwrap_or_default()),
-        id,
-        replication_factor: replicas.and_then(|count| u32::try_from(count).ok()).unwrap_or(1),
-        leaders,
-        error: check(topic.error_code, "describing the topic").err().or_else(lacks_id),
-        ..Topic::default()
-    }
+fn unsupported<R: Request>(address: &str) -> Error {
+    let (name, versions) = (R::NAME, R::VERSIONS);
+    Error::Invalid(format!(
+        "{address} serves none of the versions {} to {} of {name}; a mirror needs Kafka 2.4 or later",
+        versions.start(),
+        versions.end()
+    ))
 }
 
 /// Converts Kafka's error code for `action`. A code that is not known to need a person is taken to be transient.
@@ -167,6 +219,7 @@ fn check(code: i16, action: &str) -> Result<()> {
         2 | 56 => ("its log is damaged, or its disk has failed", true),
         29..=31 => ("the mirror's user lacks the permission", false),
         33 | 34 | 58 => ("wrong user, password or mechanism", false),
+        76 => ("its version of Fetch is too old for zstd", false),
         _ => ("unexpected error", true),
     };
     let message = format!("the source has refused {action}: {cause} (Kafka error {code})");

@@ -37,7 +37,7 @@ impl Kafka {
                 })
             };
             let request = construct!(DescribeConfigsRequest { resources: topics.iter().map(to_request).collect() });
-            let results = self.call_any(4, &request).await?.results;
+            let results = self.call_any(&request).await?.results;
 
             for topic in topics {
                 let result = results.iter().find(|result| *result.resource_name == topic.name);

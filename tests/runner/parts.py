@@ -111,7 +111,7 @@ def lints(options: Options) -> list[Part]:
         f"cd tests; ../{VENV}/bin/mypy",
         "shellcheck .ci/* config/release/{build,debian/{postinst,prerm,postrm}}"
         " tests/{release/*,macos,compare/run,model/inject}",
-        "gofmt -d tests/compare/load tests/interop/{archive,tools}/go | diff /dev/null -",
+        "gofmt -d tests/compare/load tests/interop/{archive,mirror,tools}/go | diff /dev/null -",
         "go vet -C tests/compare/load ./...",
     )
     own_tests = [
@@ -276,7 +276,7 @@ def real_nodes(options: Options) -> list[Part]:
         suite("interop/applications", "Streams, Connect and Spring", *JAVA, GO, name="kafka-applications"),
         suite("interop/offsets", "readers of __consumer_offsets", *JAVA, name="kafka-offsets"),
         suite("interop/tools", "Kafka's consoles, lag monitors and MirrorMaker 2", *JAVA, GO, OPENSSL),
-        suite("interop/mirror", "mirrors of Apache Kafka", *JAVA, OPENSSL, name="mirror-kafka"),
+        suite("interop/mirror", "mirrors of Kafka", *languages, tools.KCAT, MICROMAMBA, OPENSSL, name="mirror-kafka"),
         suite("interop/archive", "tiered storage on an S3 server", GO, MICROMAMBA, name="archive-s3"),
         suite(
             "interop/archive/test_bench.py",

@@ -1,20 +1,16 @@
 """What a mirror of the real Kafka must do."""
 
-import itertools
-import random
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
-from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import (  # type: ignore[attr-defined]
     AclBinding,
     AclOperation,
     AclPermissionType,
     NewPartitions,
-    NewTopic,
     ResourcePatternType,
     ResourceType,
 )
@@ -22,10 +18,10 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]
 from harness import TIMEOUT, options, wait_until
 from harness.apache_kafka import PASSWORD, USER, Kafka
 from harness.kafka import result
-from interop.applications.brokers import Broker, Feeder, wait_for_progress
+from interop.applications.brokers import Feeder, wait_for_progress
 from interop.applications.frameworks import assert_exact_counts, count_updates, has_gaps, sentence, start_word_count
 from interop.applications.programs import install
-from interop.mirror.mirrors import Setup, end_offsets, start
+from interop.mirror.mirrors import Setup, assert_same_records, check_unclean_election, end_offsets, start, transact
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 
@@ -34,44 +30,6 @@ CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 def setup() -> Iterator[Setup]:
     with start(Kafka(options.new_directory("source"), 3, secure=True)) as started:
         yield started
-
-
-def records(broker: Broker, topic: str, isolation: str) -> list[tuple[Any, ...]]:
-    messages = broker.read(topic, isolation)
-    return sorted((it.partition(), it.offset(), it.timestamp(), it.key(), it.value(), it.headers()) for it in messages)
-
-
-def assert_same_records(setup: Setup, mirror: str, topic: str) -> None:
-    setup.highwater.wait_until_copied(mirror, setup.source, topic)
-    for isolation in ("read_uncommitted", "read_committed"):
-        expected, found = (records(broker, topic, isolation) for broker in (setup.source, setup.highwater))
-        differences = [pair for pair in itertools.zip_longest(expected, found) if pair[0] != pair[1]]
-        assert expected and not differences, f"{topic}, {isolation}: {len(expected)} records; {differences[:3]}"
-    assert end_offsets(setup.source, topic) == end_offsets(setup.highwater, topic)
-    assert not setup.highwater.status(mirror)["problems"], setup.highwater.status(mirror)["problems"]
-
-
-def transact(broker: Broker, topic: str, codec: str, is_done: Callable[[int], bool], keys: int = 1_000) -> None:
-    """Commits and aborts transactions with keys, headers and tombstones, until `is_done` with their number."""
-    choices = random.Random(codec)
-    config = broker.config | {"transactional.id": f"{topic}-{codec}", "compression.type": codec}
-    producer = None
-    for number in itertools.takewhile(lambda it: not is_done(it), itertools.count()):
-        try:
-            if producer is None:
-                producer = Producer(config)
-                producer.init_transactions(TIMEOUT)
-            producer.begin_transaction()
-            for record in range(choices.randrange(1, 40)):
-                value = None if choices.random() < 0.1 else f"{codec} {number} {record} " * 5
-                key = str(choices.randrange(keys))
-                producer.produce(topic, value, key, headers=[("n", str(number))], timestamp=1 + number)
-            producer.flush(TIMEOUT)
-            (producer.abort_transaction if number % 3 == 1 else producer.commit_transaction)(TIMEOUT)
-        except KafkaException:
-            # The next producer aborts the transaction.
-            producer = None
-        threading.Event().wait(0.05)
 
 
 def test_transactions_under_kills(setup: Setup) -> None:
@@ -192,22 +150,4 @@ def test_streams_application_moves(setup: Setup, logs: Path) -> None:
 
 
 def test_unclean_election(setup: Setup) -> None:
-    """A replica that lacks records becomes the leader, and writes others at their offsets."""
-    source, highwater, kafka, topic = setup.source, setup.highwater, setup.kafka, "unclean"
-    config = {"unclean.leader.election.enable": "true", "min.insync.replicas": "1"}
-    result(source.admin.create_topics([NewTopic(topic, 1, replica_assignment=[[1, 2]], config=config)]))
-    source.produce(topic, ["both"])
-    setup.create_mirror(topic)
-    kafka.kill(2)
-    source.produce(topic, ["lost"])
-    highwater.wait_until_copied(topic, source, topic)
-    kafka.kill(1)
-    kafka.start(2)
-    source.produce(topic, ["new", "newer"])
-
-    wait_until("the divergence", lambda: "from offset 1 on" in highwater.run("mirror", "status", topic).stdout)
-    assert highwater.values(topic) == ["both", "lost"]
-    highwater.mirror("resync", topic, "--topics", topic)
-    assert_same_records(setup, topic, topic)
-    assert highwater.values(f"{topic}.unmirrored") == ["lost"]
-    kafka.start(1)
+    check_unclean_election(setup)

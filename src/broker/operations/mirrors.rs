@@ -166,6 +166,16 @@ pub(crate) fn read_only_error(metadata: &Metadata, topic: TopicId) -> Option<Ref
     })
 }
 
+/// Fails for a side topic. A producer that has not seen the renaming yet would take it for the mirrored topic.
+pub(crate) fn check_not_set_aside(metadata: &Metadata, topic: TopicId) -> Result<(), Refused> {
+    if metadata.mirrors.state_of(topic) != Some(api::MirrorState::SetAside) {
+        return Ok(());
+    }
+    let name = metadata.name_of(topic).map(ToString::to_string).unwrap_or_default();
+    let message = format!("topic {name} holds records that a mirror has set aside, and takes no others");
+    Err(Refused::with_error_code(ErrorCode::MIRRORED_TOPIC, message))
+}
+
 fn compare(machine: &PartitionMachine, metadata: &Metadata, position: &MirrorPosition) -> SourcePartition {
     let (progress, end) = (machine.mirror(), machine.next_offset());
     let (log_start, offset) = (machine.log_start(), position.offset);

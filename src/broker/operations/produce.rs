@@ -258,6 +258,7 @@ impl Broker {
                 error
             });
         }
+        super::mirrors::check_not_set_aside(&metadata, produce.topic)?;
         self.check_storage_quota(produce.topic)?;
         let max_timestamp = batches.iter().map(|batch| batch.header().max_timestamp).max();
         self.check_timestamp(produce.topic, max_timestamp.unwrap_or(-1))?;

@@ -73,6 +73,7 @@ fn side_topic_has_the_committed_transaction_that_the_failover_has_aborted() {
         wait_for_side_topic(east).await;
         east.wait_until_copied().await;
         assert_eq!(east.values(&ORDERS).await, ["shared"]);
+        assert!(east.client.publish(Record::new(SIDE_TOPIC, "late")).await.is_err());
         assert_eq!(east.values(&SIDE_TOPIC).await, ["booked"]);
     });
 }

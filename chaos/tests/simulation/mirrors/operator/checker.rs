@@ -7,6 +7,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(20);
 
 impl Operator {
     pub(super) async fn check(&self) -> Result<()> {
+        ensure_empty("a demoted cluster has acknowledged", self.history.borrow().late.iter())?;
+
         let clients = || self.primary.clients.iter().chain(&self.standby.clients);
         clients().for_each(|clients| clients.set_ordering(false));
         let mut rounds = 0;
@@ -15,7 +17,6 @@ impl Operator {
             rounds += 1;
             ensure!(rounds < 4, error);
         }
-        ensure_empty("a demoted cluster has acknowledged", self.history.borrow().late.iter())?;
 
         let (primary, standby) = (&self.primary.site, &self.standby.site);
         let problems = wait_until_copied(&standby.admin).await?.all_problems();
@@ -31,6 +32,7 @@ impl Operator {
             "no topic has",
             history.acknowledged.difference(&stored).filter(|it| !history.destroyed.contains(*it)),
         )?;
+        ensure_empty("a demoted cluster has acknowledged", self.history.borrow().late.iter())?;
         clients().for_each(|clients| clients.set_ordering(true));
         Ok(())
     }

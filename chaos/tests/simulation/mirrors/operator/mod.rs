@@ -102,7 +102,7 @@ impl Operator {
 
     fn start_clients(&mut self) {
         let site = self.primary.site.clone();
-        self.primary.clients.get_or_insert_with(|| Clients::start(site, self.history.clone())).set_demoted(false);
+        self.primary.clients.get_or_insert_with(|| Clients::start(site, self.history.clone()));
     }
 
     /// Makes one partition lag by about a minute, and lets the clients work meanwhile.
@@ -121,6 +121,7 @@ impl Operator {
     async fn fail_over(&mut self) -> Result<()> {
         let scheduled = self.standby.site.values(&SCHEDULE).await;
         self.history.borrow_mut().scheduled.extend(scheduled);
+        self.set_demoted(false);
         self.standby.site.promote(PromotionMode::Forced).await;
         std::mem::swap(&mut self.primary, &mut self.standby);
         self.start_clients();
@@ -129,7 +130,12 @@ impl Operator {
 
     async fn wait_until_demoted(&self) {
         self.standby.site.wait_for_state(MirrorState::Mirroring).await;
-        self.standby.clients.iter().for_each(|clients| clients.set_demoted(true));
+        self.set_demoted(true);
+    }
+
+    /// Says whether the standby must reject the writes of its clients.
+    fn set_demoted(&self, is_demoted: bool) {
+        self.standby.clients.iter().for_each(|clients| clients.set_demoted(is_demoted));
     }
 
     async fn run(&mut self, step: Step) -> Result<()> {
@@ -146,6 +152,7 @@ impl Operator {
             }
             Step::TwoFailovers => self.fail_over_twice().await?,
             Step::Switchover => {
+                self.set_demoted(false);
                 let plan = self.standby.site.admin.promote_mirror(MIRROR, Promotion::new(PromotionMode::Switchover));
                 ensure!(plan.await?.blockers.is_empty(), "the switchover is blocked");
                 self.standby.site.wait_for_state(MirrorState::Reversed).await;
@@ -174,7 +181,6 @@ impl Operator {
         sleep(Duration::from_millis(self.random.random_below(6_000))).await;
 
         self.primary.site.stop();
-        self.standby.clients.iter().for_each(|clients| clients.set_demoted(false));
         self.fail_over().await?;
         let after = checker::all_values(&self.primary.site).await?;
         checker::ensure_empty("the former primary has deleted", before.difference(&after))?;

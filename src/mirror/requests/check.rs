@@ -97,7 +97,7 @@ pub(super) async fn source(node: &Node, name: &str, config: MirrorConfig) -> Res
             |error| Error::Invalid(format!("cannot read the users and ACLs: {error}; --no-security leaves them out"));
         plan.notes.extend(source.security(name, None).await.map_err(advice)?.notes);
     }
-    plan.blockers.extend(reverse_link(&mirror).await);
+    plan.blockers.extend(reverse_link(&mirror, Vec::new()).await);
 
     plan.notes.extend(source.limitations());
     plan.notes.extend(omissions(node, &link.config));
@@ -107,15 +107,19 @@ pub(super) async fn source(node: &Node, name: &str, config: MirrorConfig) -> Res
 
 /// Lists the topics, and applies this cluster's limits to each and to all together. Returns those that can be created.
 fn check_topics<'a>(mirror: &Mirror<'_>, surveyed: &'a [Surveyed], plan: &mut MirrorPlan) -> Vec<&'a Topic> {
+    let metadata = mirror.node.metadata();
     let (mut copied, mut created) = (Vec::new(), Vec::new());
     for Surveyed { topic, edit } in surveyed {
         let name = topic.name.clone();
         plan.notes.extend(topic.notes.iter().map(|note| format!("topic {name}: {note}")));
+        // After the exchange of roles, this cluster's own topics are the copies.
+        let is_own = mirror.name.starts_with(REVERSE_CHECK_PREFIX) && metadata.topics.contains_key(name.as_str());
+        let edit = if is_own { &topic.error.clone().map_or(Ok(None), Err) } else { edit };
         match edit.clone().and_then(|edit| topics::check(mirror, edit)) {
             Ok(()) => {
                 copied.push(topic);
                 if let Ok(Some(MirrorEdit::AddTopic(create, ..))) = edit {
-                    created.push(create);
+                    created.push(create.clone());
                 }
             }
             Err(error) => plan.blockers.push(format!("topic {name}: {error}")),
@@ -128,7 +132,7 @@ fn check_topics<'a>(mirror: &Mirror<'_>, surveyed: &'a [Surveyed], plan: &mut Mi
 }
 
 /// Places the replicas of all topics as the controller would. Returns a blocker if a node has no room for its share.
-fn check_capacity(node: &Node, topics: &[&CreateTopic]) -> Option<String> {
+fn check_capacity(node: &Node, topics: &[CreateTopic]) -> Option<String> {
     let controller = &node.service.controller;
     let replicas_max = match controller.feature_level() >= limits::MANY_REPLICAS_SINCE {
         true => limits::REPLICAS_PER_NODE_MAX,
@@ -199,14 +203,15 @@ async fn check_groups(mirror: &Mirror<'_>, topics: &[&Topic], plan: &mut MirrorP
     Ok(())
 }
 
-/// Has the source connect to this cluster with the URL of `--reverse`, if there is one. Returns a blocker if that
-/// fails.
-pub(super) async fn reverse_link(mirror: &Mirror<'_>) -> Option<String> {
+/// Has the source try to mirror the topics with these `patterns` through the URL of `--reverse`, if there is one. Without
+/// any, it only connects. Returns a blocker if that fails.
+pub(super) async fn reverse_link(mirror: &Mirror<'_>, patterns: Vec<String>) -> Option<String> {
     let source = mirror.source.as_highwater()?;
     let name = format!("{REVERSE_CHECK_PREFIX}{}", mirror.node.service.broker.cluster_id());
     let mut config = hand_over::reversed(&mirror.link.config).ok()?;
-    // The topics do not exist here yet, and with a reverse link of its own, the source would ask this cluster in turn.
-    (config.topics, config.exclude, config.reverse) = (vec![name.clone()], Vec::new(), None);
+    config.topics = if patterns.is_empty() { vec![name.clone()] } else { patterns };
+    // With a reverse link of its own, the source would ask this cluster in turn.
+    config.reverse = None;
 
     let problem = match source.alter(&name, MirrorChange::Check(config)).await {
         Ok(plan) => crate::error::printable(plan.blockers.first()?),

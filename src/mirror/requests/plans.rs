@@ -1,12 +1,13 @@
 //! The parts of a promotion's plan that only a switchover or only a failover has.
 
+use super::check;
 use crate::{
     coordinator::{Mirror, hand_over, switchover},
     error::{Error, Result, list},
 };
 use highwater_broker::controller::machine::Link;
 use highwater_protocol::{
-    api::{MirrorChange, MirrorPlan, MirroredPartition, MirroredTopic, Promotion},
+    api::{MirrorPlan, MirroredPartition, MirroredTopic, Promotion},
     types::{ProducerId, format_duration},
 };
 use std::{
@@ -19,11 +20,12 @@ const LISTED_TRANSACTIONS_MAX: usize = 2_000;
 
 /// Adds what prevents or delays a switchover.
 pub(super) async fn check_switchover(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan) -> Result<()> {
-    let reversed = hand_over::reversed(&mirror.link.config)?;
+    let patterns = hand_over::reversed(&mirror.link.config)?.topics;
     let source =
         mirror.source.as_highwater().ok_or_else(|| Error::Invalid("only a Highwater source can switch over".into()))?;
-    let unreachable = |error| format!("the source could not mirror this cluster: {error}");
-    plan.blockers.extend(source.alter(mirror.name, MirrorChange::Check(reversed)).await.err().map(unreachable));
+    // A source before release 0.1.4 would report that it has these topics already.
+    let patterns = if check::old_source_note(mirror.source).await?.is_some() { Vec::new() } else { patterns };
+    plan.blockers.extend(check::reverse_link(mirror, patterns).await);
 
     let own = BTreeSet::from_iter(plan.topics.iter().map(|topic| topic.name.as_str()));
     for other in source.mirrors().await? {

@@ -286,8 +286,10 @@ impl Highwater {
                     groups.notes.extend(state.withheld_note());
                     groups.groups.push(Group { state, has_members: members > Some(0), offsets });
                 }
-                Err(error) if error.code() == Some(api::Code::Denied) && members.is_none() => {
-                    groups.notes.push(format!("the config of a group is not copied: {}", printable(error)));
+                // It may belong to another team, and must not block a promotion.
+                Err(error) if error.code() == Some(api::Code::Denied) => {
+                    let state = if members.is_none() { "config of a group is" } else { "offsets of a group are" };
+                    groups.notes.push(format!("the {state} not copied: {}", printable(error)));
                 }
                 Err(error) => groups.error = Some(source_error(error)),
             }

@@ -26,11 +26,14 @@ impl Model {
         Ok(())
     }
 
+    /// Whether an open transaction has records. It holds back the progress that a mirror copies.
+    pub fn has_undecided_records(&self) -> bool {
+        self.topics.values().flat_map(|topic| &topic.partitions).any(|partition| partition.stable_end() < partition.end)
+    }
+
     /// Whether a switchover must wait for a worker or a transaction.
     pub fn delays_switchover(&self) -> bool {
-        let mut partitions = self.topics.values().flat_map(|topic| &topic.partitions);
-        partitions.any(|partition| partition.stable_end() < partition.end)
-            || self.leases.keys().any(|lease| self.is_held(*lease).is_certain())
+        self.has_undecided_records() || self.leases.keys().any(|lease| self.is_held(*lease).is_certain())
     }
 
     /// Returns the time at which the next scheduled record is due.

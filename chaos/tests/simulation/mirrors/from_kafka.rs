@@ -368,7 +368,7 @@ fn forced_promotion_of_one_topic_reports_the_loss_and_aborts_open_transactions()
         let promotion = construct!(Promotion { mode: PromotionMode::Forced, topics: vec![ORDERS] });
         let notes = it.admin.promote_mirror(MIRROR, promotion).await.unwrap().notes.join("\n");
         assert_contains(&notes, "the copy ends at (partition:offset) 0:3");
-        assert_contains(&notes, "producer 7 at 0:0");
+        assert_contains(&notes, "orders/0 from offset 0");
         assert_eq!(it.client.publish(Record::new(ORDERS, "4")).await.unwrap().offset, Some(4));
         assert_eq!(it.offsets().await, [2, 4]);
         let states: Vec<_> = status(&it.admin).await.unwrap().topics.iter().map(|topic| topic.state).collect();

@@ -21,10 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The time in which a mirror catches up.
 const CATCH_UP_MS: u64 = 20 * SECOND;
-/// The time in which it copies the groups' offsets, once it has everything else.
-const OFFSETS_MS: u64 = 5 * SECOND;
+/// The time in which it copies the groups' offsets, once it has everything else. They wait for its recovery point.
+const OFFSETS_MS: u64 = 8 * SECOND;
 /// The interval at which it copies unchanged offsets again, whose group may have expired there.
 const REFRESH_MS: u64 = 30 * SECOND;
+
+/// The start of the facts that an open transaction holds back.
+const PROGRESS: &str = "progress of ";
 
 /// A line for each thing that a mirror copies.
 pub(super) type Facts = BTreeSet<String>;
@@ -40,6 +43,8 @@ pub(super) fn compare(source: &Facts, copy: &Facts) -> Result<()> {
 
 impl Run {
     /// Waits until the mirror equals its source and reports no problem. Returns the groups' offsets.
+    ///
+    /// While a transaction is open, the mirror need not have the source's progress, and no offsets are returned.
     pub(super) async fn catch_up(&mut self) -> Result<Facts> {
         self.resume_mirror().await?;
         let deadline_ms = self.bed.now_ms() + CATCH_UP_MS;
@@ -60,7 +65,7 @@ impl Run {
 
         let mirror = self.mirror();
         mirror.copied = mirror.ids.keys().cloned().collect();
-        self.wait_for_offsets().await
+        if self.model.has_undecided_records() { Ok(Facts::new()) } else { self.wait_for_offsets().await }
     }
 
     /// Returns just after the mirror has copied the users and ACLs, which it does every few seconds.
@@ -115,7 +120,14 @@ impl Run {
         // Topics and users take the longest to arrive, and the least to compare.
         compare(&self.metadata_facts(), &self.mirror().standby.metadata_facts())?;
         let compacted = self.mirror().compacted.clone();
-        compare(&self.content_facts(&compacted).await?, &self.mirror().standby.content_facts(&compacted).await?)
+        let mut source = self.content_facts(&compacted).await?;
+        let mut copy = self.mirror().standby.content_facts(&compacted).await?;
+        if self.model.has_undecided_records() {
+            // With its older log starts, the copy may have further records.
+            source.retain(|fact| !fact.starts_with(PROGRESS));
+            copy.retain(|fact| source.contains(fact));
+        }
+        compare(&source, &copy)
     }
 
     /// Applies the manual's remedies to the problems that the source's cleanup explains, and returns all problems.
@@ -170,12 +182,16 @@ impl Run {
         let snapshot = self.observer.snapshot(|_| true).await.map_err(unreadable)?;
         let mut facts = Facts::new();
         for (queue, report) in &snapshot.queues {
-            facts.insert(format!("{queue:?}: {:?} {:?} {}", report.unsettled, report.counts, report.failures_max));
+            facts.insert(format!(
+                "{PROGRESS}{queue:?}: {:?} {:?} {}",
+                report.unsettled, report.counts, report.failures_max
+            ));
         }
 
         for (name, topic) in &snapshot.logs {
             for (number, (log, committed)) in topic.logs.iter().zip(&snapshot.committed[name].logs).enumerate() {
-                facts.insert(format!("{name}/{number}: offsets {}..{}", log.start, log.end));
+                facts.insert(format!("{PROGRESS}{name}/{number}: starts at {}", log.start));
+                facts.insert(format!("{name}/{number}: ends at {}", log.end));
                 if compacted.contains(name) {
                     // Each cluster compacts in its own time.
                     let records =

@@ -116,12 +116,12 @@ fn fetches_wait_for_the_throttle_time_and_shrink_while_other_requests_continue()
         sleep(Duration::from_secs(1)).await;
         it.kafka.state().throttle_ms = 0;
         let fetches = it.kafka.state().fetches;
-        it.kafka.state().offsets.insert("billing", 2);
         it.kafka.log(0).append(1, "");
+        it.kafka.create("orders.eu", 1);
 
         sleep(Duration::from_secs(18)).await;
         assert_eq!(it.kafka.state().fetches, fetches);
-        assert_eq!(it.admin.committed(&BILLING, &ORDERS).await.unwrap()[&0], 2);
+        assert_eq!(it.admin.topics().await.unwrap().len(), 2);
         sleep(Duration::from_millis(1_500)).await;
         assert!(it.kafka.state().fetches.1 < fetches.1, "fetches have not shrunk");
         assert_eq!(it.offsets().await.len(), 6);

@@ -505,6 +505,32 @@ fn mirrored_partition_and_offsets_match_golden_files() {
 }
 
 #[test]
+fn rejoin_and_bounded_switchover_match_golden_files() {
+    use controller::{Link, LinkedTopic, MirrorEdit as E, Rejoin, SharedHistory};
+    use highwater_protocol::{
+        api::{HandOver, OffsetCopyMode},
+        types::encode,
+    };
+    let [side_topic, id, source_id] = [1, 2, 3].map(|byte| TopicId([byte; 16]));
+    let history = SharedHistory { side_topic, ends: vec![7] };
+    let side_name = "orders.unmirrored".parse().unwrap();
+    let edits = [
+        E::SwitchOver(30_000, 4),
+        E::CancelSwitchover(5, "too slow".into()),
+        E::Drain(HandOver { attempt: 5, timeout_ms: 30_000, is_final: true, ..HandOver::default() }),
+        E::ExpireDrain(5),
+        E::AdoptEpoch(2),
+        E::Rejoin(Rejoin { history: history.clone(), side_name, id, source_id, partitions: 1, avoid: BTreeSet::new() }),
+        E::HistoryCopied(id, vec![6]),
+    ];
+    let cancel_reason = Some("too slow".into());
+    let link = Link { timeout_ms: 30_000, cancelled_attempt: 5, cancel_reason, was_primary: true, ..Link::default() };
+    let linked = LinkedTopic { history: Some(history), ..LinkedTopic::default() };
+    let modes = [OffsetCopyMode::Keep, OffsetCopyMode::Follow, OffsetCopyMode::Promote];
+    golden("machines/controller-mirror-rejoin.hex", &encode(&(edits, link, linked, modes)));
+}
+
+#[test]
 fn archived_partition_matches_golden_files() {
     use partition::archive::{Adoption, ArchiveStep as S, ListSummary, Object, ObjectId, Replacement};
     let object = |first, end| Object {

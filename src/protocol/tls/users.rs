@@ -62,6 +62,7 @@ impl UserPattern {
 }
 
 /// Returns the common name of a certificate's subject, if it has exactly one.
+#[doc(hidden)]
 pub fn common_name_in(certificate: &CertificateDer<'_>) -> Option<String> {
     // Unlike `EndEntityCert`, it reads X.509 version 1 too.
     common_name(&attributes(&webpki::anchor_from_trusted_cert(certificate).ok()?.subject)?)

@@ -56,8 +56,12 @@ pub struct State {
     pub denied_readers: Vec<&'static str>,
     /// Groups whose offsets cannot be read, each with its topic and the error code.
     pub failing_groups: BTreeMap<&'static str, (&'static str, i16)>,
-    /// Whether the user may describe neither the cluster nor all groups.
+    /// Whether the user may not describe the cluster, and so may miss groups.
     pub hides_groups: bool,
+    /// Whether a partition of `__consumer_offsets` has no leader.
+    pub lacks_coordinator: bool,
+    /// The number of groups above which a response with their offsets claims to be huge.
+    pub groups_per_response_max: Option<usize>,
     /// Whether the broker has the requests of Kafka 2.4, and no topic ids.
     pub is_old: bool,
     /// While it is above 0, fetches get no records, but this throttle time.
@@ -271,16 +275,19 @@ impl State {
         match frame[1] {
             1 => exchange(frame, |request| self.fetch(&request)),
             2 => exchange(frame, |request| self.list_offsets(&request)),
-            3 => exchange(frame, |_: MetadataRequest| self.metadata()),
-            9 => exchange(frame, |request| self.offsets(&request)),
+            3 => exchange(frame, |request| self.metadata(&request)),
+            9 => {
+                let mut groups = 0;
+                let mut response = exchange(frame, |request: OffsetFetchRequest| {
+                    groups = request.groups.len();
+                    self.offsets(&request)
+                });
+                response[0] |= u8::from(self.groups_per_response_max.is_some_and(|max| groups > max)) << 6;
+                response
+            }
             15 => exchange(frame, |request: DescribeGroupsRequest| {
-                let error_code = if self.hides_groups { GROUP_AUTHORIZATION_FAILED } else { 0 };
                 let describe = |group_id| {
-                    construct!(describe_groups_response::DescribedGroup {
-                        group_id,
-                        error_code,
-                        group_state: "Empty".into()
-                    })
+                    construct!(describe_groups_response::DescribedGroup { group_id, group_state: "Empty".into() })
                 };
                 construct!(DescribeGroupsResponse { groups: request.groups.into_iter().map(describe).collect() })
             }),
@@ -312,8 +319,16 @@ impl State {
         }
     }
 
-    fn metadata(&self) -> MetadataResponse {
+    fn metadata(&self, request: &MetadataRequest) -> MetadataResponse {
         use metadata_response::*;
+        if request.topics.iter().flatten().any(|topic| topic.name.as_deref() == Some("__consumer_offsets")) {
+            let leader_id = if self.lacks_coordinator { -1 } else { 1 };
+            let partitions = vec![construct!(MetadataResponsePartition { leader_id })];
+            let topics =
+                vec![construct!(MetadataResponseTopic { name: Some("__consumer_offsets".into()), partitions })];
+            return construct!(MetadataResponse { topics });
+        }
+
         let partition = |(partition_index, log): (i32, &Log)| {
             construct!(MetadataResponsePartition {
                 partition_index,

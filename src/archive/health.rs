@@ -22,6 +22,7 @@ pub(crate) enum Reporter {
     Registration,
     Uploader,
     Manifests,
+    Positions,
     Sweeper,
     Fork,
     Scrub,

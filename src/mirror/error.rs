@@ -82,9 +82,17 @@ pub(crate) fn printable(text: impl std::fmt::Display) -> String {
 
 /// Lists the first few of `items`, and counts the others.
 pub(crate) fn list(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
-    const LISTED_MAX: usize = 10;
+    list_up_to(10, items)
+}
+
+/// Lists items of which an administrator must check each.
+pub(crate) fn list_all(items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
+    list_up_to(500, items)
+}
+
+fn list_up_to(listed_max: usize, items: impl IntoIterator<Item = impl std::fmt::Display>) -> String {
     let mut items = items.into_iter();
-    let listed = items.by_ref().take(LISTED_MAX).map(printable).collect::<Vec<_>>().join(", ");
+    let listed = items.by_ref().take(listed_max).map(printable).collect::<Vec<_>>().join(", ");
     match items.count() {
         0 => listed,
         more => format!("{listed} and {more} more"),

@@ -12,17 +12,21 @@ use crate::{
     source::Topic,
     status::{self, Outcome},
 };
-use highwater_broker::controller::machine::Metadata;
+use highwater_broker::controller::machine::{Metadata, MirrorEdit};
 use highwater_protocol::{
     api::{MirroredPartition, MirroredTopic},
     clock,
-    types::settings::RESTORE_SETTING,
+    types::{TopicId, settings::RESTORE_SETTING},
 };
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
 /// The age of the recovery point from which the status says what holds it back.
 const REPORTED_AGE: Duration = Duration::from_secs(20);
+/// The age from which it is stored, and the least step by which the stored one advances.
+const STORED_AGE: Duration = Duration::from_secs(10);
+/// The time in which a new topic of the source gets its copy.
+const CREATION_TIME: Duration = Duration::from_secs(10);
 
 /// What a copy must have to count.
 #[derive(Clone, Copy)]
@@ -45,13 +49,44 @@ struct Copy {
     as_of: Option<Instant>,
     /// Why that may be long ago.
     cause: &'static str,
+    /// The last time at which the source was seen without it.
+    absent_at: Option<Instant>,
+}
+
+/// The partitions that the source had at the last measurement. A later one has no records from before that time, so new
+/// topics hold nothing back that is older.
+#[derive(Default)]
+pub(crate) struct Listing {
+    requested: Option<Instant>,
+    /// For each partition, the last time at which the source was seen without it.
+    absent_at: BTreeMap<TopicId, Vec<Option<Instant>>>,
+}
+
+impl Listing {
+    fn update(&mut self, topics: &[Topic], requested: Instant) {
+        let (mut known, previous) = (std::mem::take(&mut self.absent_at), self.requested.replace(requested));
+        // Nothing is known of a topic that cannot be described.
+        for topic in topics.iter().filter(|topic| topic.error.is_none()) {
+            let mut partitions = known.remove(&topic.id).unwrap_or_default();
+            partitions.resize(topic.leaders.len(), previous);
+            self.absent_at.insert(topic.id, partitions);
+        }
+        if self.absent_at.len() < topics.len() {
+            self.requested = previous;
+        }
+    }
+
+    fn absent_at(&self, topic: TopicId, partition: u32) -> Option<Instant> {
+        *self.absent_at.get(&topic)?.get(partition as usize)?
+    }
 }
 
 impl Measurement {
     /// Measures the topics that the source has now. Those that it has deleted can hold no results.
-    pub(crate) async fn take(mirror: &Mirror<'_>, needs: Needs) -> Result<Self> {
+    pub(crate) async fn take(mirror: &Mirror<'_>, needs: Needs, listing: &mut Listing) -> Result<Self> {
         let started = clock::now();
         let listed = mirror.source.topics(None).await?;
+        listing.update(&listed, started);
         let requested = clock::now();
         let status = status::gather(mirror.node, mirror.name).await?;
 
@@ -64,7 +99,12 @@ impl Measurement {
             let copy = match find_copy(mirror, &metadata, &status.topics, &topic) {
                 Ok(copy) => copy,
                 Err(cause) => {
-                    copies.push(Copy { name: topic.name, as_of: None, cause });
+                    copies.push(Copy {
+                        absent_at: listing.absent_at(topic.id, 0),
+                        name: topic.name,
+                        as_of: None,
+                        cause,
+                    });
                     continue;
                 }
             };
@@ -77,6 +117,7 @@ impl Measurement {
                     name: format!("{}/{number}", topic.name),
                     as_of: age_ms.and_then(|ms| requested.checked_sub(Duration::from_millis(ms.saturating_add(1)))),
                     cause: partition.map_or("no leader", cause_of_delay),
+                    absent_at: listing.absent_at(topic.id, number),
                 });
             }
         }
@@ -85,13 +126,15 @@ impl Measurement {
 
     /// Returns the time by which all copies have what the source had.
     fn point(&self) -> Option<Instant> {
-        self.copies.iter().map(|copy| copy.as_of).fold(Some(self.started), Option::min)
+        self.copies.iter().map(|copy| copy.as_of.max(copy.absent_at)).fold(Some(self.started), Option::min)
     }
 
-    /// Lists the copies that are older than `age`, oldest first.
+    /// Lists the copies that are older than `age`, oldest first, but for those that are about to be created.
     pub(crate) fn older_than(&self, age: Duration) -> String {
         let is_older = |copy: &&Copy| copy.as_of.is_none_or(|as_of| as_of + age < self.started);
-        let mut older: Vec<_> = self.copies.iter().filter(is_older).collect();
+        let is_new =
+            |copy: &&Copy| copy.as_of.is_none() && copy.absent_at.is_some_and(|at| at + CREATION_TIME > self.started);
+        let mut older: Vec<_> = self.copies.iter().filter(|copy| is_older(copy) && !is_new(copy)).collect();
         older.sort_by_key(|copy| copy.as_of);
         list(older.into_iter().map(|copy| format!("{} ({})", copy.name, copy.cause)))
     }
@@ -136,7 +179,8 @@ fn cause_of_delay(partition: &MirroredPartition) -> &'static str {
 /// The latest recovery point that a task has measured.
 #[derive(Default)]
 pub(crate) struct RecoveryPoint {
-    reached: Option<Instant>,
+    pub(crate) reached: Option<Instant>,
+    listing: Listing,
     first_measured: Option<Instant>,
 }
 
@@ -148,18 +192,33 @@ impl RecoveryPoint {
 
     /// Measures the point again. The outcome has a note if it is old.
     pub(crate) async fn advance(&mut self, mirror: &Mirror<'_>) -> Result<Outcome> {
-        let measurement = Measurement::take(mirror, Needs::Outcomes).await?;
+        let measurement = Measurement::take(mirror, Needs::Outcomes, &mut self.listing).await?;
         self.reached = self.reached.max(measurement.point());
 
         let since = self.reached.unwrap_or(*self.first_measured.get_or_insert(measurement.started));
         let note = (measurement.started > since + REPORTED_AGE).then(|| {
             format!(
                 "the group offsets and job states of all topics are held back, so a failover would repeat all work of \
-                 at least the last {} s; they wait for: {}",
+                 at least the last {} s, and retention keeps those jobs; they wait for: {}",
                 (measurement.started - since).as_secs(),
                 measurement.older_than(REPORTED_AGE)
             )
         });
         Ok(Outcome { problems: Vec::new(), notes: note.into_iter().collect() })
     }
+}
+
+/// Stores a point that has fallen behind, so that the plan of a failover knows it after a restart.
+pub(crate) async fn store_if_old(
+    Mirror { node, name, link, .. }: &Mirror<'_>,
+    reached: Option<Instant>,
+) -> Result<Outcome> {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let age = reached.map(|reached| clock::now() - reached).filter(|age| *age >= STORED_AGE);
+    let copied_ms = age.map_or(0, |age| node.service.env.now_ms().saturating_sub(millis(age)));
+    let stored_ms = node.metadata().mirrors.links.get(*name).map_or(0, |link| link.copied_ms);
+    if copied_ms >= stored_ms + millis(STORED_AGE) && node.can_rejoin() {
+        node.edit(name, MirrorEdit::Copied(copied_ms, link.since)).await?;
+    }
+    Ok(Outcome::default())
 }

@@ -54,7 +54,8 @@ pub(crate) async fn run(node: &Node) {
 /// Returns the role that the partition has to change to, or to confirm with a newer version.
 fn next_role(metadata: &Metadata, handle: &Handle) -> Option<MirrorRole> {
     let topic = handle.partition().topic;
-    let (role, version) = handle.mirror_progress().map(|it| (it.role, it.version)).unwrap_or_default();
+    let (role, version, pauses_leases) =
+        handle.mirror_progress().map(|it| (it.role, it.version, it.pauses_leases)).unwrap_or_default();
     if metadata.version < version || metadata.topic(topic).is_none() {
         return None;
     }
@@ -66,7 +67,7 @@ fn next_role(metadata: &Metadata, handle: &Handle) -> Option<MirrorRole> {
         (MirrorRole::Mirror, MirrorRole::Primary) if was_primary => Some(MirrorRole::Draining),
         (MirrorRole::Draining, MirrorRole::Draining) => Some(MirrorRole::Mirror),
         (MirrorRole::Draining, MirrorRole::Mirror) => (version < since).then_some(MirrorRole::Mirror),
-        (wanted, _) => (wanted != role).then_some(wanted),
+        (wanted, _) => (wanted != role || pauses_leases != metadata.mirrors.pauses_leases(topic)).then_some(wanted),
     }
 }
 
@@ -99,7 +100,18 @@ async fn change_role(node: &Node, handle: &Handle) -> Result<()> {
 
     let linked = metadata.mirrors.find(topic);
     let is_forced = !linked.is_some_and(|(_, link)| matches!(link.state, LinkState::Promoted { is_forced: false, .. }));
-    handle.propose_and_wait(MirrorStep::SetRole { role, version: metadata.version, is_forced }.command()).await?;
+    let is_promoted = (handle.mirror_role(), role) == (MirrorRole::Mirror, MirrorRole::Primary);
+    let has_own_queues = handle.mirror_progress().is_some_and(|progress| progress.has_own_queues);
+    if is_promoted && has_own_queues && linked.is_some_and(|(linked, _)| metadata.mirrors.has_side_topics(&linked.link))
+    {
+        // The results of their settled jobs may have been set aside.
+        handle.rewind_frozen_queues().await?;
+    }
+
+    let is_deposed = (wanted, handle.mirror_role()) == (MirrorRole::Mirror, MirrorRole::Draining) && node.can_rejoin();
+    let pauses_leases = metadata.mirrors.pauses_leases(topic);
+    let step = MirrorStep::SetRole { role, version: metadata.version, is_forced, is_deposed, pauses_leases };
+    handle.propose_and_wait(step.command()).await?;
     if (wanted, role) == (MirrorRole::Mirror, MirrorRole::Draining) {
         abort_transactions(node, &metadata, handle).await?;
     }

@@ -126,13 +126,20 @@ fn list(
             topics
         });
         status.notes.extend(link.cancel_reason.clone());
-        if let LinkState::Draining(_) = link.state {
+        if link.keeps_writers {
+            status.problems.push("no jobs are leased, for a switchover to the other cluster".into());
+        } else if let LinkState::Draining(_) = link.state {
             status.problems.push(format!(
                 "the topics are read-only for a switchover to the other cluster; if that cluster is lost and they stay \
                  so, run `highwater mirror promote {name} --force`"
             ));
         }
         node.findings.add_to(&mut status);
+        if matches!(link.state, LinkState::Promoted { is_reversed: false, .. }) && link.config.reverse.is_some() {
+            status.notes.push(format!(
+                "the old primary has not become the mirror yet; if it is gone for good, run `highwater mirror delete {name}`"
+            ));
+        }
         mirrors.push(status);
     }
     MirrorList { version: metadata.version, mirrors }

@@ -165,7 +165,7 @@ async fn compact(
         }
         _ => Destination::Log,
     };
-    match compactor.compact(handle, (settings, destination), now_ms, allows_gaps).await {
+    match compactor.compact((handle, &controller.metadata()), (settings, destination), now_ms, allows_gaps).await {
         Err(
             RoundError::Interrupted | RoundError::Read(FetchError::NotReady { .. } | FetchError::OutOfRange { .. }),
         ) => {

@@ -477,7 +477,7 @@ fn mirrored_partition_and_offsets_match_golden_files() {
     let batch = batch_with_headers(&[&[]], None).into_bytes();
     let (prefix, rest) = highwater::batch::patch_offset_and_epoch(&batch, 12, 57);
     let commands = [
-        S::SetRole { role: MirrorRole::Mirror, version: 4, is_forced: false }.command(),
+        S::set_role(MirrorRole::Mirror, 4, false).command(),
         S::Start { from: 0, to: 5 }.command(),
         S::Start { from: 5, to: 10 }.command(),
         S::Skip(Gap { from: 10, to: 12, tombstones_kept_ms: Some(60_000), markers_kept_ms: Some(0) }).command(),
@@ -528,6 +528,31 @@ fn rejoin_and_bounded_switchover_match_golden_files() {
     let linked = LinkedTopic { history: Some(history), ..LinkedTopic::default() };
     let modes = [OffsetCopyMode::Keep, OffsetCopyMode::Follow, OffsetCopyMode::Promote];
     golden("machines/controller-mirror-rejoin.hex", &encode(&(edits, link, linked, modes)));
+}
+
+#[test]
+fn paused_leases_and_known_peers_of_mirrors_match_golden_files() {
+    use controller::{Link, MirrorEdit as E};
+    use highwater_protocol::{
+        api::{HandOver, OffsetCopyMode},
+        types::encode,
+    };
+    use partition::{Gap, MirrorProgress, MirrorRole, MirrorStep as S};
+    let edits = [
+        E::Copied(1_700_000_000_000, 4),
+        E::IdentifySource(77, 4),
+        E::Drain(HandOver { attempt: 5, keeps_writers: true, cluster_id: 77, ..HandOver::default() }),
+    ];
+    let link = Link { copied_ms: 9, peer_id: 77, keeps_writers: true, ..Link::default() };
+    golden("machines/controller-mirror-peer.hex", &encode(&(edits, link, OffsetCopyMode::LowerBound)));
+
+    let steps = [
+        S::SetRole { role: MirrorRole::Mirror, version: 4, is_forced: false, is_deposed: true, pauses_leases: true },
+        S::Lose(Gap { from: 3, to: 9, ..Gap::default() }),
+    ];
+    let mut progress = MirrorProgress::default();
+    (progress.was_deposed, progress.has_own_queues, progress.pauses_leases) = (true, true, true);
+    golden("machines/partition-mirror-deposed.hex", &encode(&(steps, progress)));
 }
 
 #[test]

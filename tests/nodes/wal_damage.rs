@@ -289,8 +289,7 @@ fn copied_records_keep_their_offsets_and_a_lost_promotion_hides_no_record() {
                 let bytes = [prefix, rest].concat().into();
                 if is_mirror { mirror_batch(Batch::trusted(bytes).unwrap()) } else { restore_batch(bytes) }
             };
-            let role =
-                |role, version| is_mirror.then(|| MirrorStep::SetRole { role, version, is_forced: true }.command());
+            let role = |role, version| is_mirror.then(|| MirrorStep::set_role(role, version, true).command());
             let copies = (0..).zip(["a", "b", "c", "d"]).map(copy);
             let handle = cluster.node(FIRST).unwrap().partitions().all().values().next().unwrap().clone();
             for command in role(MirrorRole::Mirror, 1).into_iter().chain(copies).chain(role(MirrorRole::Primary, 2)) {

@@ -35,6 +35,22 @@ def test_switchover_after_a_trial_read_repeats_no_records(new_cluster):
     assert not repeated, f"{len(repeated)} consumed records were delivered again"
 
 
+def test_schedule_that_the_mirror_may_not_read_blocks_it_until_it_is_excluded(new_cluster):
+    east, west = new_cluster(1), new_cluster(1)
+    east.cli("topic create orders")
+    east.cli("produce orders --delay 1h", records(7))
+    east.cli("user create root", "a long password")
+    east.cli("acl add root --role admin")
+    east.cli("acl add ANONYMOUS --operation read --topic orders")
+    east.cli("acl add ANONYMOUS --operation describe --on-cluster")
+    east.run("--user", "root", "security", "enforce", env={"HIGHWATER_PASSWORD": "a long password"})
+
+    create = f"mirror create dr --topics orders --from {east.url} --no-security"
+    refused = west.attempt(*create.split())
+    assert refused.returncode == 1 and "orders.later: it holds records of orders" in refused.stdout + refused.stderr
+    west.cli(f"{create} --exclude orders.later")
+
+
 def text(value):
     return struct.pack(">h", len(value)) + value.encode()
 

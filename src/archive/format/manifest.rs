@@ -65,12 +65,15 @@ pub(crate) enum Key {
     /// The value is a [`SavedQueues`].
     #[serde(rename = "q")]
     Queues(TopicPartition),
+    /// The value is like that of [`Key::Offsets`], but current, and with all offsets 0. It needs feature level 5.
+    #[serde(rename = "r")]
+    Readers(u64),
 }
 
 impl Key {
     pub(crate) fn partition(self) -> Option<TopicPartition> {
         match self {
-            Self::Cluster | Self::Offsets(_) => None,
+            Self::Cluster | Self::Offsets(_) | Self::Readers(_) => None,
             Self::Objects(partition) | Self::Tail(partition) | Self::Queues(partition) => Some(partition),
         }
     }

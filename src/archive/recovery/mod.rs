@@ -4,6 +4,7 @@
 //! [manifest](crate::format::manifest). So the number of requests does not grow with that of the partitions.
 
 mod catalog;
+mod positions;
 mod requests;
 mod restore;
 mod save;

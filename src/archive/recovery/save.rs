@@ -2,13 +2,15 @@
 //!
 //! **Invariants**
 //! - A round counts only once its manifest is stored. After a failure, the next one repeats its work.
-//! - The positions of consumer groups and work queues are saved one round after they were read. By then the records that
-//!   their processing has written are saved too, on whichever node, so a restore repeats work and skips none.
-//!   The exceptions are reported as problems: uploads that are behind, or that a long transaction holds back.
+//! - The [positions](super::positions) of consumer groups and work queues are saved after the results of their work.
 //! - Each entry is saved again once per `delete_delay_ms`, so that old manifests can be deleted.
 //! - A leader saves nothing before it has compared its state with the bucket, and never less than its predecessor.
 
-use super::{SavedLog, verify::check_presence};
+use super::{
+    SavedLog,
+    positions::{Position, Positions, Reading},
+    verify::check_presence,
+};
 use crate::{
     BucketError, PartitionError, SHORT_POLL_INTERVAL, Service,
     comparison::{SeenTopics, compare_cluster, identify_entry},
@@ -35,7 +37,6 @@ use highwater_raft::GroupId;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},
-    rc::Rc,
     time::Duration,
 };
 use tokio::time::Instant;
@@ -67,8 +68,7 @@ struct Saved {
     /// Why they are not saved.
     obstacle: Option<String>,
     tails: BTreeMap<TopicPartition, (u64, Tail)>,
-    /// Positions that have been read, each with its term and the end of the log that it refers to.
-    positions: BTreeMap<Key, (u64, u64, Rc<[u8]>)>,
+    positions: Positions,
     /// The end of each full tail whose records an open transaction keeps out of objects, and the rounds that have seen it.
     held: BTreeMap<TopicPartition, (u64, u32)>,
 }
@@ -119,9 +119,11 @@ pub(crate) async fn save_periodically(service: &Service, cluster: u64, revisions
                 bucket.check_mounted().await?;
             }
             let number = bucket.next_round();
-            let next = Saved { manifests: saved.manifests.clone(), packs: saved.packs.clone(), ..Saved::default() };
-            let (entries, pack) = Default::default();
-            let round = Round { service, cluster, number, started, earlier: &saved, next, entries, pack };
+            let (manifests, packs, positions) =
+                (saved.manifests.clone(), saved.packs.clone(), saved.positions.without_recency());
+            let next = Saved { manifests, packs, positions, ..Saved::default() };
+            let (entries, pack, reading) = Default::default();
+            let round = Round { service, cluster, number, started, earlier: &saved, next, entries, pack, reading };
             // The packs of a longer round could be taken for those of a failed one.
             let timed_out = || BucketError::Unavailable("it takes longer than archive.delete_delay_ms".into());
             tokio::time::timeout(delete_delay, round.run(seen)).await.unwrap_or_else(|_| Err(timed_out()))
@@ -137,7 +139,9 @@ pub(crate) async fn save_periodically(service: &Service, cluster: u64, revisions
                 revisions.replace(next.entries.iter().filter_map(revision).collect());
                 (saved, failures) = (next, 0);
                 bucket.findings().set_saved(saved.complete_ms, saved.needed());
+                saved.positions.publish(service);
                 bucket.findings().set(Reporter::Manifests, saved.obstacle.clone().or_else(|| saved.problem(service)));
+                bucket.findings().set(Reporter::Positions, saved.positions.problem(service, interval));
                 let pause = if saved.obstacle.is_some() || saved.complete_ms == 0 {
                     interval.min(RETRY_DELAY)
                 } else {
@@ -172,6 +176,7 @@ struct Round<'a> {
     next: Saved,
     entries: Vec<Entry>,
     pack: Pack,
+    reading: Reading,
 }
 
 impl Round<'_> {
@@ -190,6 +195,7 @@ impl Round<'_> {
                     self.next.complete_ms = self.next.complete_ms.min(complete_ms.unwrap_or(self.earlier.complete_ms));
                 }
                 self.store_pack().await?;
+                self.save_positions().await;
                 if service.leads_controller() && has_leaderless_partition(service) {
                     self.next.complete_ms = 0;
                 }
@@ -239,11 +245,21 @@ impl Round<'_> {
         self.next.compared = led;
 
         for (coordinator, term, groups) in coordinators {
-            let groups: Vec<_> = groups.into_iter().map(|group| group.carried_by(Copier::Bucket)).collect();
-            self.save_position(Key::Offsets(coordinator.0), u64::MAX);
-            self.next.positions.insert(Key::Offsets(coordinator.0), (term, 0, encode(&groups)[..].into()));
+            let mut groups: Vec<_> = groups.into_iter().map(|group| group.carried_by(Copier::Bucket)).collect();
+            let position = Position { term, body: encode(&groups)[..].into(), queue_starts: BTreeMap::new() };
+            self.reading.insert(Key::Offsets(coordinator.0), position);
+
+            // A group whose first offset waits must not be restored without one, since it might begin at the end.
+            if service.controller.feature_level() >= ARCHIVE_REPAIR_SINCE {
+                for commit in groups.iter_mut().flat_map(|group| &mut group.offsets) {
+                    (commit.offset, commit.leader_epoch, commit.metadata) = Default::default();
+                }
+                let body = encode(&groups);
+                self.save(Key::Readers(coordinator.0), term, fingerprint(&body), || body.into());
+            }
         }
         if let Some((_, term)) = controller {
+            self.next.positions.observe(&self.earlier.positions, (CONTROLLER_GROUP, term), 0, clock::now(), 0);
             let records_deletions = service.controller.feature_level() >= ARCHIVE_REPAIR_SINCE;
             let body = encode(&service.broker.export_for_bucket().carried_by(Copier::Bucket));
             let metadata = service.metadata();
@@ -271,16 +287,11 @@ impl Round<'_> {
         self.entries.last_mut()
     }
 
-    /// Saves the position that an earlier round has read, if the records up to `saved_end` suffice for it. Returns
-    /// whether the next one may be read.
-    fn save_position(&mut self, key: Key, saved_end: u64) -> bool {
-        let Some((term, end, body)) = self.earlier.positions.get(&key) else { return true };
-        if *end <= saved_end {
-            self.save(key, *term, fingerprint(body), || body.to_vec());
-        } else {
-            self.next.positions.insert(key, (*term, *end, body.clone()));
+    async fn save_positions(&mut self) {
+        self.next.positions.advance(self.service, std::mem::take(&mut self.reading)).await;
+        for (key, Position { term, body, .. }) in self.next.positions.passed.clone() {
+            self.save(key, term, fingerprint(&body), || body.to_vec());
         }
-        *end <= saved_end
     }
 
     /// Returns the time up to which the partition's records are saved, if it has saved them.
@@ -291,6 +302,7 @@ impl Round<'_> {
         }
         let is_tiered =
             self.service.controller.with_metadata(|metadata| metadata.tiering_of(partition.topic).is_some());
+        let inspected_at = clock::now();
         let state = handle.inspect(|it| {
             let cursors = it.export().0.iter().map(|(id, cursor)| (*id, cursor.clone())).collect();
             let queues = SavedQueues { end: it.next_offset(), cursors };
@@ -304,7 +316,9 @@ impl Round<'_> {
         // The packs that are needed begin anew with each upload, so that the older ones can be deleted.
         let start = archive.end(log_start);
         let continues = |(earlier_term, tail): &(u64, Tail)| {
-            *earlier_term == term && is_tiered && (tail.start == start || (start == log_start && start < tail.end))
+            // No upload may be due for a tail that is full of records that retention has removed.
+            let is_trimmed = start == log_start && start < tail.end && tail.bytes < tail_bytes_max(self.service);
+            *earlier_term == term && is_tiered && (tail.start == start || is_trimmed)
         };
         let empty = Tail { start, end: start, ..Tail::default() };
         let mut tail = Tail {
@@ -336,8 +350,20 @@ impl Round<'_> {
             entry.damaged = damaged;
         }
         self.next.tails.insert(partition, (term, tail));
-        if self.save_position(Key::Queues(partition), tail.end) && !queues.cursors.is_empty() {
-            self.next.positions.insert(Key::Queues(partition), (term, queues.end, encode(&queues)[..].into()));
+
+        // A pack that ends early may lack markers, but objects have only stable records.
+        let stable_end = if tail.end < queues.end { start } else { last_stable };
+        self.next.positions.observe(
+            &self.earlier.positions,
+            (handle.group(), term),
+            queues.end,
+            inspected_at,
+            stable_end,
+        );
+        if !queues.cursors.is_empty() {
+            let queue_starts = queues.cursors.iter().map(|(id, cursor)| (*id, cursor.start())).collect();
+            self.reading
+                .insert(Key::Queues(partition), Position { term, body: encode(&queues)[..].into(), queue_starts });
         }
 
         let last_object = archive.objects().iter().rfind(|object| object.id.end <= start && object.bytes > 0);
@@ -346,9 +372,8 @@ impl Round<'_> {
     }
 
     async fn extend_tail(&mut self, handle: &Handle, term: u64, tail: &mut Tail, end: u64) -> Result<(), BucketError> {
-        // Beyond this, the uploader is behind, and would have to share the bandwidth with copies that it soon replaces.
         let object_bytes = self.service.bucket().config().object_bytes;
-        let Some(bytes_max) = (2 * object_bytes).checked_sub(tail.bytes).filter(|bytes| *bytes > 0) else {
+        let Some(bytes_max) = tail_bytes_max(self.service).checked_sub(tail.bytes).filter(|bytes| *bytes > 0) else {
             return Ok(());
         };
         // The uploader reports records that cannot be read.
@@ -382,6 +407,11 @@ impl Round<'_> {
         self.next.packs.push((self.number, Listed { name: written.name.clone(), bytes: written.bytes }));
         bucket.put(written).await
     }
+}
+
+/// Beyond this, the uploader is behind, and would have to share the bandwidth with copies that it soon replaces.
+fn tail_bytes_max(service: &Service) -> u64 {
+    2 * service.bucket().config().object_bytes
 }
 
 /// No node reports the recovery point of such a partition.

@@ -80,14 +80,16 @@ impl Extent {
 
 impl Handle {
     /// Returns the round that is due, if any. Without `now_ms`, nothing depends on time but the minimum lag, which then
-    /// holds back all records.
+    /// holds back all records. The records from the offset `kept_from` on stay as they are.
     pub(super) async fn plan_round(
         &self,
         settings: &CompactionSettings,
         now_ms: Option<u64>,
+        kept_from: u64,
     ) -> Result<Option<Round>, FetchError> {
         let Extent { sequence, log_start, dirty, limit, last_stable, clean_bytes, tombstones_ms, chunks_after } =
             self.inspect(Extent::of).await?;
+        let limit = limit.min(kept_from.max(log_start));
         if limit < dirty.start {
             return Ok(None);
         }

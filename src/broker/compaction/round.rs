@@ -6,6 +6,7 @@ use super::{
     rewrite::{Rewriter, Source},
 };
 use crate::{
+    controller::machine::Metadata,
     metrics::Metrics,
     partition::{
         FetchError, Handle, Role,
@@ -80,7 +81,7 @@ impl Compactor {
     /// `now_ms` is the time if the clock is trusted. `allows_gaps` is asked only if a round is due.
     pub async fn compact(
         &mut self,
-        handle: &Handle,
+        (handle, metadata): (&Handle, &Metadata),
         (settings, destination): (&CompactionSettings, Destination),
         now_ms: Option<u64>,
         allows_gaps: impl Future<Output = bool>,
@@ -93,7 +94,9 @@ impl Compactor {
             tracing::warn!(partition = %handle.name(), "compaction is held back by a work queue or share group");
         }
 
-        let Some(round) = handle.plan_round(settings, now_ms).await? else { return Ok(false) };
+        let Some(round) = handle.plan_round(settings, now_ms, handle.first_restorable_offset(metadata)).await? else {
+            return Ok(false);
+        };
         let round = Round { allows_gaps: allows_gaps.await, ..round };
         let dirty = round.dirty.clone();
         // A topic that is no longer tiered returns to the disks only with its next record.

@@ -18,11 +18,11 @@ use highwater_protocol::{
     api::{self, Binary, Code, Divergence, ErrorCode, Message, MirrorPosition, Refused, SourcePartition},
     limits,
     types::{
-        GroupName, TopicId, TopicPartition,
+        GroupName, TopicId, TopicName, TopicPartition,
         cleanup::CLEANUP_SETTINGS,
         encode,
         security::Operation,
-        settings::{MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SettingChange},
+        settings::{MAX_BATCH_BYTES, RETENTION_BYTES, RETENTION_MS, SettingChange, copy_source},
     },
 };
 use tokio::sync::mpsc;
@@ -100,10 +100,29 @@ impl Broker {
             cluster_id: self.cluster_id(),
             draining_for,
             epoch: link.as_ref().map_or(0, |link| link.epoch),
+            peer_id: link.as_ref().map_or(0, |link| link.peer_id),
+            hidden_topics: if request.wants_hidden_topics { self.hidden_topics() } else { Vec::new() },
             security_version: security.as_ref().map_or(request.security_version.unwrap_or(0), |it| it.version()),
             copied_security: link.filter(|_| security.is_some()).into_iter().flat_map(|link| link.security).collect(),
             security: security.map(|security| security.export()),
         })
+    }
+
+    /// Lists the topics that the caller may not describe, although they hold records of a topic that it may read.
+    fn hidden_topics(&self) -> Vec<(TopicName, TopicName)> {
+        let metadata = self.controller.metadata();
+        let mut hidden = Vec::new();
+        for (name, topic) in &metadata.topics {
+            let schedules = topic.settings.queue_configs().filter(|(_, queue)| queue.is_schedule());
+            let destinations = schedules.filter_map(|(_, queue)| Some(queue.spec.dead_letter.as_ref()?.as_str()));
+            let originals = topic.settings.iter().filter_map(|(name, _)| copy_source(name)).chain(destinations);
+            let mut originals = originals.filter_map(|original| metadata.topics.get_key_value(original)).peekable();
+            if originals.peek().is_some() && !self.may(Operation::Describe, name.into()) {
+                let readable = originals.filter(|(original, _)| self.may(Operation::Read, (*original).into()));
+                hidden.extend(readable.map(|(original, _)| (name.clone(), original.clone())));
+            }
+        }
+        hidden
     }
 
     pub(super) async fn compare_mirror(&self, request: api::CompareMirror) -> Result<api::MirrorComparison, Refused> {
@@ -141,13 +160,18 @@ impl Broker {
                 .await
                 .map_err(|it| it.to_error_response())
         };
-        let compared = compare(&handle).await?;
-        if compared.divergence.is_none() {
-            return Ok(compared);
+        let mut compared = compare(&handle).await?;
+        if compared.divergence.is_some() {
+            // A deposed leader lacks records that the mirror has from its successor.
+            handle.barrier().await.map_err(|unavailable| unavailable.to_error_response())?;
+            compared = compare(&handle).await?;
         }
-        // A deposed leader lacks records that the mirror has from its successor.
-        handle.barrier().await.map_err(|unavailable| unavailable.to_error_response())?;
-        compare(&handle).await
+        if let Some(end) =
+            position.promoted_at.and_then(|promoted_at| compared.shared_end(position.offset, promoted_at))
+        {
+            compared.shared_checksum = handle.checksum_before(end).await;
+        }
+        Ok(compared)
     }
 
     pub(super) async fn mirror_offsets(&self, request: api::MirrorOffsets) -> Result<api::Committed, Refused> {
@@ -203,6 +227,11 @@ fn compare(machine: &PartitionMachine, metadata: &Metadata, position: &MirrorPos
     let promoted_at = progress.promoted_at.min(progress.diverged_at.unwrap_or(u64::MAX));
 
     let settings = metadata.topic(position.topic).map(|topic| &topic.settings);
+    // The partition was last known to be current before its promotion.
+    let primary_for_ms = machine.timestamp_ms().saturating_sub(progress.synced_ms);
+    let compaction = settings.and_then(|settings| settings.compaction());
+    let has_all_tombstones = compaction.is_some_and(|compaction| primary_for_ms < compaction.delete_retention_ms);
+
     let queues = settings.filter(|_| position.queues_checksum.is_some()).map(|it| encode_queues(machine, it));
     let queues_checksum = queues.as_ref().map(|queues| crc32c::crc32c(queues));
     let is_wanted = |queues: &Vec<u8>| {
@@ -227,6 +256,8 @@ fn compare(machine: &PartitionMachine, metadata: &Metadata, position: &MirrorPos
         sealed_for,
         queues_checksum,
         queues: queues.filter(|_| !too_large),
+        shared_checksum: None,
+        has_all_tombstones,
     }
 }
 

@@ -4,8 +4,10 @@ use super::Handle;
 use crate::queue::records::RecordTableCache;
 use arc_swap::ArcSwap;
 use highwater_protocol::types::TopicPartition;
+use highwater_raft::GroupId;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
+use tokio::time::Instant;
 
 /// Number of parts of the index for requests. Opening or closing a replica copies one part.
 const SHARD_COUNT: usize = 256;
@@ -20,6 +22,7 @@ pub struct Partitions {
     record_tables: RecordTableCache,
     /// The replicas of deleted topics in their grace period, which serve no requests and get no background work.
     deleted: Arc<Mutex<HandleMap>>,
+    saved_times: Arc<ArcSwap<BTreeMap<GroupId, Instant>>>,
 }
 
 struct Replicas {
@@ -56,6 +59,7 @@ impl Partitions {
         Self {
             replicas: Arc::default(),
             deleted: Arc::default(),
+            saved_times: Arc::default(),
             record_tables: RecordTableCache::with_capacity(cache_bytes),
         }
     }
@@ -74,6 +78,15 @@ impl Partitions {
     /// records.
     pub fn record_tables(&self) -> &RecordTableCache {
         &self.record_tables
+    }
+
+    /// Records the time up to which the bucket has the state of each Raft group that this node saves there.
+    pub fn set_saved_times(&self, times: BTreeMap<GroupId, Instant>) {
+        self.saved_times.store(Arc::new(times));
+    }
+
+    pub(crate) fn saved_time(&self, group: GroupId) -> Option<Instant> {
+        self.saved_times.load().get(&group).copied()
     }
 
     /// Adds the handle of a replica, replacing an earlier one of its partition.

@@ -99,6 +99,8 @@ pub(crate) struct SharedPartitionState {
     pub(crate) compacted_end: AtomicU64,
     pub(crate) age_searches: crate::compaction::AgeSearches,
     pub(crate) expiry_times: crate::queue::ExpiryTimes,
+    /// The first unsettled offset of each queue in the bucket, as far as this replica has saved it as a leader.
+    pub(crate) saved_queue_starts: ArcSwapOption<std::collections::BTreeMap<u64, u64>>,
     /// Whether the topic is known not to be in the middle of a restore.
     is_open_to_clients: AtomicBool,
 }
@@ -519,6 +521,7 @@ impl Handle {
             compaction_checks: Default::default(),
             age_searches: Default::default(),
             expiry_times: Default::default(),
+            saved_queue_starts: ArcSwapOption::empty(),
             has_open_transactions: AtomicBool::new(false),
             is_open_to_clients: AtomicBool::new(false),
             pending_forwards: AtomicU64::new(0),

@@ -2,9 +2,13 @@
 
 use super::{
     Handle, ProduceError, RestoreStep, Unavailable,
-    machine::{MirrorProgress, MirrorRole},
+    machine::{MirrorProgress, MirrorRole, MirrorStep},
 };
-use crate::{queue::DescribeRequest, runtime::BytePermit};
+use crate::{
+    queue::{DescribeRequest, machine::Queues},
+    runtime::BytePermit,
+};
+use highwater_protocol::batch::HEADER_LEN;
 use highwater_raft::machine::Command;
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -37,6 +41,27 @@ impl Handle {
     /// the log. `commands` must not be empty.
     pub fn append_mirrored(&self, commands: Vec<Command>) -> impl Future<Output = Result<u64, ProduceError>> + use<> {
         self.restore(RestoreStep::Commands(commands), BytePermit::for_internal_request())
+    }
+
+    /// Returns a checksum of the offset and the records of the last batch below `end`. There is none if that is deleted,
+    /// compacted, damaged, or only in the bucket.
+    pub async fn checksum_before(&self, end: u64) -> Option<u32> {
+        let offset = end.checked_sub(1).filter(|offset| *offset >= self.local_start().max(self.compacted_end()))?;
+        let batch = self.read(offset, 1).into_batches().await.ok()?.into_iter().next()?;
+        let records = batch.rest.get(HEADER_LEN - batch.prefix.len()..).filter(|_| batch.base_offset < end)?;
+        let place = [batch.base_offset.to_be_bytes(), batch.max_timestamp.to_be_bytes()];
+        Some(crc32c::crc32c_append(crc32c::crc32c(place.as_flattened()), records))
+    }
+
+    /// Makes the frozen queues of a mirror deliver all of its records again after a promotion.
+    pub async fn rewind_frozen_queues(&self) -> Result<(), Unavailable> {
+        let log_start = self.watermarks().log_start;
+        let rewind = move |queues: &Queues| {
+            let frozen = queues.cursors().iter().filter(|(id, _)| queues.frozen().contains(id));
+            frozen.map(|(id, cursor)| (*id, cursor.rewound_to(log_start))).collect()
+        };
+        let cursors = self.inspect_queues(rewind).await?;
+        self.propose_and_wait(MirrorStep::Queues(cursors).command()).await.map(drop)
     }
 
     /// Whether a worker holds a record of any work queue. Only a leader responds.

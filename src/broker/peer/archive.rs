@@ -1,4 +1,4 @@
-//! Requests about tiered storage that only a partition's leader can serve.
+//! Requests about tiered storage that only a Raft group's leader can serve.
 
 use crate::{
     controller::Controller,
@@ -12,11 +12,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use highwater_protocol::{
     api::{Binary, Code, PartitionStorage, Refused},
+    clock,
     types::{NodeId, TopicId, TopicPartition, decode, encode},
 };
-use highwater_raft::{env::Env, machine::Command};
+use highwater_raft::{GroupId, env::Env, machine::Command};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, time::Duration};
+use tokio::time::Instant;
 
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -29,6 +31,9 @@ enum Request {
     /// Carries an encoded [`ArchiveStep`]. The response is the end of the log, or an error.
     #[serde(rename = "r")]
     Restore(TopicPartition, Binary),
+    /// The response lists those of the Raft groups whose state in the bucket is older than this many milliseconds.
+    #[serde(rename = "u")]
+    FindUnsaved(Vec<u64>, u64),
 }
 
 /// Serves [`Service::Archive`].
@@ -50,6 +55,11 @@ pub(super) async fn handle_request(
             encode(&described)
         }
         Ok(Request::Restore(partition, step)) => encode(&restore(partitions, controller, env, partition, step).await),
+        Ok(Request::FindUnsaved(mut groups, age_ms)) => {
+            let is_recent = |saved_at: Instant| clock::now() - saved_at <= Duration::from_millis(age_ms);
+            groups.retain(|group| !partitions.saved_time(GroupId(*group)).is_some_and(is_recent));
+            encode(&groups)
+        }
         Err(_) => Bytes::new(),
     }
 }
@@ -102,6 +112,33 @@ pub async fn describe(controller: &Controller, peer_client: &dyn PeerClient, top
     described
 }
 
+/// Returns those of the Raft groups of which the bucket may lack something that was written before `time`. No clocks are
+/// compared: a delay of the request only makes it stricter.
+pub async fn find_unsaved(
+    controller: &Controller,
+    peer_client: &dyn PeerClient,
+    groups: Vec<GroupId>,
+    time: Instant,
+) -> Vec<GroupId> {
+    let mut by_leader = BTreeMap::<Option<NodeId>, Vec<u64>>::new();
+    for group in groups {
+        by_leader.entry(controller.leaders().get(group).and_then(|leader| leader.node)).or_default().push(group.0);
+    }
+
+    let age_ms = u64::try_from((clock::now() - time).as_millis()).unwrap_or(0);
+    let request = async |(leader, groups): (Option<NodeId>, Vec<u64>)| {
+        let Some(leader) = leader else { return groups };
+        let request = encode(&Request::FindUnsaved(groups.clone(), age_ms));
+        match peer_client.send_request(leader, Service::Archive, request, DESCRIBE_TIMEOUT).await {
+            // A node of release 0.1.3 cannot tell, and has had a round to save its records.
+            Ok(response) if response.is_empty() => Vec::new(),
+            Ok(response) => decode(&response).unwrap_or(groups),
+            Err(_) => groups,
+        }
+    };
+    join_all(by_leader.into_iter().map(request)).await.into_iter().flatten().map(GroupId).collect()
+}
+
 /// Has the leader of a partition that is being restored commit a step, once. Returns the end of its log.
 pub async fn send_restore_step(
     controller: &Controller,
@@ -130,5 +167,6 @@ mod tests {
             "peers/archive.hex",
             &[encode(&requests), encode(&Ok::<u64, Refused>(9))].concat(),
         );
+        highwater_raft::testing::golden("peers/archive-unsaved.hex", &encode(&Request::FindUnsaved(vec![0, 7], 1_500)));
     }
 }

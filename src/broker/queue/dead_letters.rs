@@ -217,9 +217,10 @@ async fn first_needed_offset(handle: &Handle, metadata: &Metadata) -> Option<u64
     let inspect = move |queues: &Queues| {
         let cursors = queues.cursors();
         // A queue that has no cursor yet may start at the oldest record.
-        let first_needed = all.iter().map(|queue| cursors.get(queue).map_or(0, |cursor| cursor.start())).min();
+        let start_of = |queue: &u64| (*queue, cursors.get(queue).map_or(0, |cursor| cursor.start()));
         let has_purged = cursors.get(&letters).is_some_and(|cursor| cursor.counts().purged > 0);
-        first_needed.filter(|_| has_purged && queues.is_upgraded())
+        (has_purged && queues.is_upgraded()).then(|| Vec::from_iter(all.iter().map(start_of)))
     };
-    handle.inspect_queues(inspect).await.ok()?
+    let starts = handle.inspect_queues(inspect).await.ok()??;
+    starts.into_iter().map(|(queue, start)| handle.restorable_start(metadata, queue, start)).min()
 }

@@ -18,7 +18,7 @@ use crate::{
 use futures_util::future::BoxFuture;
 use highwater_protocol::{
     api::{Lease, QueueDetails, QueuePartition, SettleResult, Suspect, Verdict},
-    types::{ProducerId, QueueConfig, settings::TopicSettings as _},
+    types::{GroupName, ProducerId, QueueConfig, settings::TopicSettings as _},
 };
 use highwater_raft::machine::Command;
 use std::sync::Arc;
@@ -194,13 +194,15 @@ impl Handle {
     /// Notifies the leader which queues its topic has in `metadata`, so that it attaches and detaches queues to match.
     pub fn reconcile_queues(&self, metadata: &Metadata, feature_level: u32) {
         let Some(topic) = metadata.topic(self.partition().topic) else { return };
-        let attach = |config: &QueueConfig| {
+        let attach = |group: &GroupName, config: &QueueConfig| {
             let attach = AttachQueue::from(config);
             let start = config.starts.get(self.partition().partition as usize).copied().flatten();
+            // A copy may end later than the source did when it added the queue, and the source's state may never arrive.
+            let start = start.or(metadata.mirrors.follows_queue(topic.id, group).then_some(0));
             let is_hold_off = config.is_hold_off && !topic.settings.is_held_by(config);
             AttachQueue { start: start.unwrap_or(attach.start), is_hold_off, ..attach }
         };
-        let mut queues: Vec<_> = topic.settings.queue_configs().map(|(_, config)| attach(config)).collect();
+        let mut queues: Vec<_> = topic.settings.queue_configs().map(|(group, config)| attach(group, config)).collect();
         queues.sort_unstable_by_key(|attach| attach.queue);
 
         if !queues.is_empty() || self.first_unsettled_offset().is_some() {

@@ -49,7 +49,10 @@ pub(super) async fn run(
     }
     if is_table {
         result.topics.clear();
-        result.notes.retain(|note| !plan.notes.contains(note) && promotion.mode != PromotionMode::Forced);
+        // The ages in a note have grown since the plan.
+        let without_digits = |note: &String| note.replace(|character: char| character.is_ascii_digit(), "");
+        let shown: Vec<_> = plan.notes.iter().map(without_digits).collect();
+        result.notes.retain(|note| !shown.contains(&without_digits(note)));
     }
     print_plan(context, &result, &conclusion)
 }

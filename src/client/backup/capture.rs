@@ -174,8 +174,14 @@ impl Admin {
         for partition in (0..).take(states.len()) {
             let mut leader = Leader::new(self, name, TopicPartition { topic: *id, partition });
             // A copy that is at the end of the log gets the state however large it is.
-            let position =
-                MirrorPosition { topic: *id, partition, offset: u64::MAX, epoch: None, queues_checksum: Some(0) };
+            let position = MirrorPosition {
+                topic: *id,
+                partition,
+                offset: u64::MAX,
+                epoch: None,
+                queues_checksum: Some(0),
+                promoted_at: None,
+            };
             let export = async move {
                 let response = leader.call(CompareMirror { partitions: vec![position] }.into()).await?.message;
                 let Message::MirrorComparison(mut response) = response else { return Ok(Binary::default()) };

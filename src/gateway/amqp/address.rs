@@ -9,7 +9,7 @@ use super::{
 use highwater_broker::operations::on_demand::{JmsAddress, JmsKind, escape_name};
 use highwater_client::Topic;
 use highwater_protocol::{
-    api::Code,
+    api::{Code, Refused},
     types::{NAME_BYTES_MAX, TopicName},
 };
 use ring::digest::{SHA256, digest};
@@ -62,8 +62,21 @@ pub(super) fn parse(context: &Context, address: &str, kind: Option<JmsKind>) -> 
     Ok(JmsAddress { topic, text, kind })
 }
 
+/// Like [`find`], for a sender.
+pub(super) async fn find_target(context: &Context, address: &JmsAddress) -> Result<Arc<Topic>, Error> {
+    look_up(context, address, || context.broker.check_destination_is_writable(address)).await
+}
+
 /// Looks up the topic of an address. Creates it if the node's config allows that, and adds a queue's work queue.
 pub(super) async fn find(context: &Context, address: &JmsAddress) -> Result<Arc<Topic>, Error> {
+    look_up(context, address, || Ok(())).await
+}
+
+async fn look_up(
+    context: &Context,
+    address: &JmsAddress,
+    check_change: impl FnOnce() -> Result<(), Refused>,
+) -> Result<Arc<Topic>, Error> {
     // The node learns of changes at once, and the client only when it asks.
     let last = context.broker.find_destination(address);
     if let Some((last, topic)) = last.zip(context.producer().known_topic(&address.topic))
@@ -75,6 +88,7 @@ pub(super) async fn find(context: &Context, address: &JmsAddress) -> Result<Arc<
 
     Box::pin(async {
         if last.is_none() {
+            check_change()?;
             context.broker.ensure_destination(address).await.map_err(|error| match error.code {
                 Code::BadRequest => Error::new(condition::NOT_ALLOWED, error.message),
                 _ => error.into(),

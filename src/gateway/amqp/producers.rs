@@ -49,7 +49,7 @@ impl Destination {
         match self {
             Self::Stored(address) => {
                 context.broker.check(Operation::Write, (&address.topic).into())?;
-                address::find(context, address).await.map(drop)
+                address::find_target(context, address).await.map(drop)
             }
             Self::Temporary(address) => temporary::check_exists(context, *address).await,
         }

@@ -192,7 +192,7 @@ impl Publisher {
         if matches!(delivery.producer.route, Route::Anonymous) {
             context.broker.check(Operation::Write, (&address.topic).into())?;
         }
-        let mut topic = address::find(context, &address).await?;
+        let mut topic = address::find_target(context, &address).await?;
 
         let partition = message.key.is_none().then(|| context.partition_among(topic.partitions));
         let delivery_time_ms = message.delivery_time_ms;

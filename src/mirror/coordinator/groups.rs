@@ -2,7 +2,8 @@
 //!
 //! **Invariants**
 //! - A copied offset is not beyond the end of the log here, so a group never skips a record that arrives later.
-//! - An offset is written only once the mirror's [recovery point](crate::recovery_point) has passed it.
+//! - An offset is written only once the mirror's [recovery point](crate::recovery_point) has passed it. Until then, a
+//!   group has at least the log start, since it might begin at the end otherwise.
 //! - An offset that a group has committed here stays, unless the group also commits at a Highwater source.
 
 use super::{Mirror, own_offsets};
@@ -14,7 +15,10 @@ use crate::{
     status::Outcome,
 };
 use futures_util::{StreamExt as _, stream};
-use highwater_broker::{controller::machine::Metadata, peer::watermarks::fetch_offset_ranges};
+use highwater_broker::{
+    controller::machine::Metadata,
+    peer::watermarks::{OffsetRange, fetch_offset_ranges},
+};
 use highwater_client::{AdminError, GroupCoordinator, StateCopier};
 use highwater_protocol::{
     api::{CommitOffset, GroupConfig, GroupState, Message, MirrorOffsets, OffsetCopyMode},
@@ -56,6 +60,8 @@ pub(crate) struct Copier {
     customized: BTreeMap<GroupName, GroupConfig>,
     /// The groups that have offsets of their own here.
     kept: BTreeSet<GroupName>,
+    /// A checksum of the lower bounds that each group has got.
+    bounded: BTreeMap<GroupName, u32>,
     refresh_at: Option<Instant>,
     /// Oldest first.
     waiting: VecDeque<Reading>,
@@ -79,6 +85,7 @@ impl Copier {
     /// Writes the offsets that the recovery point has passed, and reads those that have changed.
     pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>) -> Result<Outcome> {
         let written = self.write_passed(mirror).await;
+        let written = self.write_lower_bounds(mirror).await.and(written);
         let (reading, outcome) = self.read(mirror, false).await?;
         if !reading.groups.is_empty() && self.waiting.back().is_none_or(|last| last.groups != reading.groups) {
             self.waiting.truncate(WAITING_MAX - 1);
@@ -98,6 +105,34 @@ impl Copier {
             Some(reading) => self.write(mirror, reading).await,
             None => Ok(()),
         }
+    }
+
+    /// Keeps the groups whose offsets wait from having none, or one that retention has passed.
+    async fn write_lower_bounds(&mut self, mirror: &Mirror<'_>) -> Result<()> {
+        let Some(newest) = self.waiting.back() else { return Ok(()) };
+        let ranges = offset_ranges(mirror.node, newest.groups.iter().flat_map(|(_, offsets, _)| offsets)).await;
+        let to_bound = |at_source: &CommitOffset| {
+            at_log_start(at_source, &ranges)
+                .map(|start| CommitOffset { offset: start.offset.min(at_source.offset), ..start })
+        };
+        let new = newest.groups.iter().filter_map(|(group, offsets, _)| {
+            let bounds: Vec<_> = offsets.iter().filter_map(to_bound).collect();
+            let checksum = crc32c::crc32c(&encode(&bounds));
+            (self.bounded.get(group) != Some(&checksum)).then(|| (group.clone(), bounds, checksum))
+        });
+
+        // A former primary's own offsets are better bounds. With version 0, `Keep` replaces nothing.
+        let (mode, takes_over) = match mirror.node.can_rejoin() {
+            true => (OffsetCopyMode::LowerBound, was_primary(mirror) || mirror.source.as_highwater().is_none()),
+            false => (OffsetCopyMode::Keep, false),
+        };
+        let write = async |(group, offsets, checksum): (GroupName, Vec<CommitOffset>, u32)| {
+            let request = MirrorOffsets { group: group.clone(), version: 0, takes_over, offsets, mode };
+            send(mirror.node, request).await.map(|_| (group, checksum))
+        };
+        let results: Vec<_> = stream::iter(new).map(write).buffer_unordered(CONCURRENT_GROUPS_MAX).collect().await;
+        self.bounded.extend(results.iter().flatten().cloned());
+        results.into_iter().try_for_each(|result| result.map(drop))
     }
 
     /// Copies the configs, and returns the changed offsets. The outcome is an error if those of some group are missing.
@@ -126,6 +161,7 @@ impl Copier {
             groups.map(|group| (group.state.name.clone(), to_commits(mirror, &metadata, group))).collect();
         let error = listed.error.or(failures.pop_first().map(|(_, error)| error));
         self.copied.retain(|group, _| groups.contains_key(group));
+        self.bounded.retain(|group, _| groups.contains_key(group));
         self.kept.retain(|group| groups.contains_key(group));
 
         let mut changed = Vec::new();
@@ -139,11 +175,7 @@ impl Copier {
     }
 
     async fn write(&mut self, mirror: &Mirror<'_>, Reading { version, groups, .. }: Reading) -> Result<()> {
-        let service = &mirror.node.service;
-        let partition_of = |offset: &CommitOffset| TopicPartition { topic: offset.topic, partition: offset.partition };
-        let partitions = BTreeSet::from_iter(groups.iter().flat_map(|(_, offsets, _)| offsets).map(partition_of));
-        let ranges =
-            fetch_offset_ranges(partitions, &service.partitions, &service.controller, &*service.peer_client).await;
+        let ranges = offset_ranges(mirror.node, groups.iter().flat_map(|(_, offsets, _)| offsets)).await;
 
         let metadata = mirror.node.metadata();
         let write = async |(group, mut offsets, checksum): (GroupName, Vec<CommitOffset>, u32)| {
@@ -243,6 +275,30 @@ impl Copier {
     }
 }
 
+fn partition_of(offset: &CommitOffset) -> TopicPartition {
+    TopicPartition { topic: offset.topic, partition: offset.partition }
+}
+
+/// The offsets that the logs here have, as far as their leaders respond.
+pub(super) type Ranges = BTreeMap<TopicPartition, OffsetRange>;
+
+pub(super) async fn offset_ranges(node: &Node, offsets: impl IntoIterator<Item = &CommitOffset>) -> Ranges {
+    let (service, partitions) = (&node.service, BTreeSet::from_iter(offsets.into_iter().map(partition_of)));
+    fetch_offset_ranges(partitions, &service.partitions, &service.controller, &*service.peer_client).await
+}
+
+/// Returns the lowest offset that a group can have in the same partition.
+pub(super) fn at_log_start(offset: &CommitOffset, ranges: &Ranges) -> Option<CommitOffset> {
+    let (CommitOffset { topic, partition, .. }, range) = (offset, ranges.get(&partition_of(offset))?);
+    Some(CommitOffset {
+        topic: *topic,
+        partition: *partition,
+        offset: range.log_start,
+        leader_epoch: 0,
+        metadata: String::new(),
+    })
+}
+
 fn was_primary(mirror: &Mirror<'_>) -> bool {
     mirror.node.metadata().mirrors.attached_to(mirror.name).any(|(_, linked)| linked.was_primary)
 }
@@ -332,22 +388,24 @@ async fn write(
     for offsets in offsets.chunk_by(|a, b| was_primary(a.topic) == was_primary(b.topic)) {
         let takes_over = was_primary(offsets[0].topic);
         let request = MirrorOffsets { group: group.clone(), version, takes_over, offsets: offsets.to_vec(), mode };
-        has_taken_all &= send(mirror.node, request).await?;
+        has_taken_all &= send(mirror.node, request).await?.is_empty();
     }
     Ok(has_taken_all)
 }
 
-/// Sends any number of offsets to their group's coordinator. Returns whether the group has taken all of them.
-pub(super) async fn send(node: &Node, mut request: MirrorOffsets) -> Result<bool> {
+/// Sends any number of offsets to their group's coordinator. Returns those in whose place the group keeps its own.
+pub(super) async fn send(node: &Node, mut request: MirrorOffsets) -> Result<Vec<CommitOffset>> {
     let coordinator = GroupCoordinator::new(node.client.admin(), request.group.clone());
-    let mut has_taken_all = true;
+    let mut kept = Vec::new();
     for offsets in std::mem::take(&mut request.offsets).chunks(OFFSETS_PER_REQUEST_MAX) {
         let part = MirrorOffsets { offsets: offsets.to_vec(), ..request.clone() };
-        has_taken_all &= match coordinator.request(part.into()).await {
-            Ok(Message::Committed(committed)) => committed.errors.is_empty(),
+        match coordinator.request(part.into()).await {
+            Ok(Message::Committed(committed)) => {
+                kept.extend(committed.errors.iter().filter_map(|(index, _)| offsets.get(*index as usize)).cloned());
+            }
             Err(error) => return Err(Error::local(format!("group {}: {error}", request.group))),
-            Ok(_) => false,
-        };
+            Ok(_) => kept.extend_from_slice(offsets),
+        }
     }
-    Ok(has_taken_all)
+    Ok(kept)
 }

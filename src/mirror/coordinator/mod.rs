@@ -11,12 +11,12 @@ pub(crate) mod topics;
 use crate::{
     Node, POLL_INTERVAL,
     error::{Error, Result},
-    recovery_point::RecoveryPoint,
+    recovery_point::{RecoveryPoint, store_if_old},
     source::Source,
     status::Outcome,
     tasks::Tasks,
 };
-use futures_util::future::{join, join3, join4};
+use futures_util::future::{join, join3, join5};
 use highwater_broker::controller::machine::{Link, LinkState};
 use highwater_protocol::{api::MirrorState, clock};
 use highwater_util::{Backoff, retry};
@@ -120,13 +120,19 @@ impl Mirror<'_> {
     /// Keeps copying everything that the followers do not. Never returns.
     async fn copy_state(&self) {
         let (mut groups, mut security) = (groups::Copier::default(), security::Copier::default());
-        let mut point = RecoveryPoint::default();
-        join4(
+        let (mut point, reached) = (RecoveryPoint::default(), Cell::new(None));
+        let measure = async || {
+            // The other jobs report a source that fails.
+            let outcome = point.advance(self).await.unwrap_or_default();
+            reached.set(point.reached);
+            Ok(outcome)
+        };
+        join5(
             self.repeat("copy the topics", TOPICS_INTERVAL, async || topics::copy(self).await),
             self.repeat("copy the group offsets", GROUPS_INTERVAL, async || groups.copy(self).await),
             self.repeat("copy the users and ACLs", SECURITY_INTERVAL, async || security.copy(self).await),
-            // The other jobs report a source that fails.
-            self.repeat("measure the lag", TOPICS_INTERVAL, async || Ok(point.advance(self).await.unwrap_or_default())),
+            self.repeat("measure the lag", TOPICS_INTERVAL, measure),
+            self.repeat("store the recovery point", TOPICS_INTERVAL, async || store_if_old(self, reached.get()).await),
         )
         .await;
     }

@@ -1,6 +1,6 @@
 //! Changes the offsets that consumer groups have in this cluster, without the source.
 
-use super::groups::{CONCURRENT_GROUPS_MAX, send};
+use super::groups::{CONCURRENT_GROUPS_MAX, at_log_start, offset_ranges, send};
 use crate::{
     Node,
     error::{Error, Result},
@@ -8,9 +8,9 @@ use crate::{
 };
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::controller::machine::Link;
-use highwater_client::StateCopier;
+use highwater_client::{GroupCoordinator, StateCopier};
 use highwater_protocol::{
-    api::{CommitOffset, MirrorOffsets, OffsetCopyMode},
+    api::{CommitOffset, DeleteOffsets, MirrorOffsets, OffsetCopyMode},
     copy::Copier,
     types::{GroupName, TopicId, TopicName},
 };
@@ -27,40 +27,64 @@ pub(crate) fn restores_offsets(node: &Node, link: &Link) -> bool {
     link.config.reverse.is_some() && follows_source(node, link)
 }
 
-/// Ends the following of the source's offsets in these topics, or in all, and restores them if the mirror is a standby.
+/// Gives the groups the offsets with which they continue in these topics, or in all, after a promotion.
 pub(crate) async fn prepare_promotion(node: &Node, name: &str, link: &Link, topics: &[TopicName]) -> Result<()> {
     if !follows_source(node, link) {
         return Ok(());
     }
-    let metadata = node.metadata();
+    let (metadata, restores) = (node.metadata(), restores_offsets(node, link));
     let is_promoted =
         |id: &TopicId| topics.is_empty() || metadata.name_of(*id).is_some_and(|name| topics.contains(name));
     let promoted: BTreeSet<_> = metadata.mirrors.attached_to(name).map(|(id, _)| id).filter(is_promoted).collect();
+    let has_set_results_aside = link.was_primary && metadata.mirrors.has_side_topics(name);
 
-    change_all(node, |group, mut offsets| {
+    for_all_groups(node, async |group, mut offsets| {
         offsets.retain(|offset| promoted.contains(&offset.topic));
-        let (takes_over, mode) = (restores_offsets(node, link), OffsetCopyMode::Promote);
-        MirrorOffsets { group, version: metadata.version, takes_over, offsets, mode }
+        let change = async |offsets, mode, takes_over| {
+            send(node, MirrorOffsets { group: group.clone(), version: metadata.version, takes_over, offsets, mode })
+                .await
+        };
+        let own = change(offsets.clone(), OffsetCopyMode::Promote, restores).await?;
+
+        // The source has no offsets in their place. A group that it does not know at all may have moved here for good.
+        if restores && !own.is_empty() && (own.len() < offsets.len() || has_set_results_aside) {
+            let ranges = offset_ranges(node, &own).await;
+            let starts: Option<Vec<_>> = own.iter().map(|offset| at_log_start(offset, &ranges)).collect();
+            let starts = starts.ok_or_else(|| Error::local("a partition has no leader"))?;
+            change(starts.clone(), OffsetCopyMode::Follow, true).await?;
+            change(starts, OffsetCopyMode::Promote, true).await?;
+        }
+        Ok(())
     })
     .await
 }
 
-/// Gives the groups their offsets of a side topic in its successor, but none above the partition's entry in `ends`.
+/// Moves the groups' offsets from a side topic to its successor, but none above the partition's entry in `ends`.
 pub(super) async fn carry_over(node: &Node, side_topic: TopicId, successor: TopicId, ends: &[u64]) -> Result<()> {
     let carry = |offset: CommitOffset| {
-        let end = ends.get(offset.partition as usize).filter(|_| offset.topic == side_topic)?;
+        let end = ends.get(offset.partition as usize)?;
         Some(CommitOffset { topic: successor, offset: offset.offset.min(*end), ..offset })
     };
-    change_all(node, |group, offsets| {
+    for_all_groups(node, async |group, mut offsets| {
+        offsets.retain(|offset| offset.topic == side_topic);
+        let partitions: Vec<_> = offsets.iter().map(|offset| (side_topic, offset.partition)).collect();
         let offsets = offsets.into_iter().filter_map(carry).collect();
         // With this version, they replace nothing that has come from the source.
-        MirrorOffsets { group, version: 0, takes_over: false, offsets, mode: OffsetCopyMode::Keep }
+        let mode = OffsetCopyMode::Keep;
+        send(node, MirrorOffsets { group: group.clone(), version: 0, takes_over: false, offsets, mode }).await?;
+
+        // They would show a loss once the side topic is trimmed. A group that has members keeps them.
+        if !partitions.is_empty() {
+            let coordinator = GroupCoordinator::new(node.client.admin(), group.clone());
+            let _ = coordinator.request(DeleteOffsets { group, partitions }.into()).await;
+        }
+        Ok(())
     })
     .await
 }
 
-/// Sends each group the request that `change` makes of its offsets. Continues after a failure, and returns the first.
-async fn change_all(node: &Node, change: impl Fn(GroupName, Vec<CommitOffset>) -> MirrorOffsets) -> Result<()> {
+/// Calls `change` with the offsets of each group. Continues after a failure, and returns the first.
+async fn for_all_groups(node: &Node, change: impl AsyncFn(GroupName, Vec<CommitOffset>) -> Result<()>) -> Result<()> {
     let admin = node.client.admin();
     let listing = admin.groups().await.map_err(Error::local)?;
     let mut result =
@@ -68,7 +92,7 @@ async fn change_all(node: &Node, change: impl Fn(GroupName, Vec<CommitOffset>) -
 
     let change_one = async |group: GroupName| {
         let state = StateCopier(&admin, Copier::Mirror).export_group(group.clone()).await.map_err(Error::local)?;
-        send(node, change(group, state.offsets)).await.map(drop)
+        change(group, state.offsets).await
     };
     let groups = listing.groups.into_iter().map(|summary| summary.group).filter(|group| !group.is_reserved());
     let mut results = stream::iter(groups).map(change_one).buffer_unordered(CONCURRENT_GROUPS_MAX);

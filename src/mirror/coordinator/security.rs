@@ -5,7 +5,7 @@
 //!   removed.
 //! - A copied allow ACL does not stay without a deny ACL that restricts it at the source.
 
-use super::Mirror;
+use super::{Mirror, hand_over::identify_source};
 use crate::{
     COMMAND_TIMEOUT,
     error::{Result, list},
@@ -79,6 +79,9 @@ impl Copier {
         let own_version = || mirror.node.metadata().security.version();
         let known = self.versions.filter(|(_, own)| *own == own_version()).map(|(source, _)| source);
         let mut security = mirror.source.security(mirror.name, known).await?;
+        if let Some(cluster_id) = security.cluster_id {
+            identify_source(mirror, cluster_id).await?;
+        }
 
         if let Some(changes) = security.changes {
             self.versions = None;
@@ -132,6 +135,32 @@ impl Copier {
         }
         steps
     }
+}
+
+/// Reads the source's users and ACLs, and returns the notes on them. Adds a blocker if this cluster has no room for them.
+pub(crate) async fn check(mirror: &Mirror<'_>, blockers: &mut Vec<String>) -> Result<Vec<String>> {
+    if mirror.link.config.skips_security {
+        return Ok(Vec::new());
+    }
+    let at_source = mirror.source.security(mirror.name, None).await?;
+    let mut steps =
+        at_source.changes.map(|changes| Copier::default().plan(mirror, changes, at_source.copied)).unwrap_or_default();
+    steps.sort_by_key(Step::stage);
+
+    let mut security = mirror.node.metadata().security.clone();
+    let mut additions = Vec::new();
+    for step in steps {
+        match step {
+            Step::Own(_, change) | Step::Replace(_, change) => additions.extend(change),
+            Step::Disown(_, removal) => security = security.with_changes(removal.as_slice()).unwrap_or(security),
+        }
+    }
+    let added =
+        additions.chunks(limits::SECURITY_CHANGES_MAX).try_fold(security, |before, some| before.with_changes(some));
+    blockers.extend(
+        added.err().map(|error| format!("the users and ACLs cannot be copied: {error}; --no-security leaves them out")),
+    );
+    Ok(at_source.notes)
 }
 
 /// Leaves out the removal of each allow ACL that a new one includes: it is no revocation, and the new one may not fit.

@@ -8,6 +8,7 @@ use super::{Mirror, own_offsets, topics::avoided_nodes};
 use crate::{
     Node,
     error::{Error, Result},
+    source::Topic,
     status::{self, Outcome},
 };
 use highwater_broker::controller::machine::{Detached, LinkedTopic, MirrorEdit, Rejoin, SharedHistory};
@@ -39,12 +40,14 @@ pub(super) async fn after_failover(mirror: &Mirror<'_>) -> Result<Outcome> {
         }
     }
 
+    let histories = metadata.mirrors.topics_of(mirror.name).filter_map(|(_, linked)| linked.history.as_ref());
+    let in_use: Vec<_> = histories.map(|history| history.side_topic).collect();
     let mut notes = Vec::new();
     for (id, linked) in metadata.mirrors.topics_of(mirror.name) {
         let Some(name) = metadata.name_of(id) else { continue };
         if linked.history.is_some() {
             notes.push(format!("topic {name} is copying its history from its side topic, and then follows the source"));
-        } else if matches!(linked.detached, Some(Detached::SetAside(_))) {
+        } else if matches!(linked.detached, Some(Detached::SetAside(_))) && !in_use.contains(&id) {
             notes.push(format!("topic {name} holds records that the source lacks; recover them, then delete it"));
         }
     }
@@ -97,7 +100,7 @@ pub(crate) async fn set_aside(
     let free = (1..).map(name).find(|name| !name.as_ref().is_ok_and(|name| metadata.topics.contains_key(name)));
     let side_name = free.expect("the numbers do not end").map_err(|error| Error::Invalid(error.to_string()))?;
 
-    let is_copied = |own: &crate::source::Topic| own.error.is_none() && !mirror.link.config.excludes(&own.name);
+    let is_copied = |own: &Topic| own.error.is_none() && !mirror.link.config.excludes(&own.name);
     let edit = match at_source.filter(|own| is_copied(own) && node.can_rejoin()) {
         Some(at_source) => {
             let is_same = metadata.mirrors.topics.get(&id).is_some_and(|linked| linked.source_id == at_source.id);

@@ -1,4 +1,5 @@
-//! A switchover up to the promotion: it waits for the lag, drains the source, and cancels itself if that takes too long.
+//! A switchover up to the promotion: it waits for the lag and for the source's workers, drains the source, and cancels itself
+//! if any of these takes too long.
 //!
 //! **Invariants**
 //! - The mirror is promoted only after every partition of the source is sealed for this attempt and copied, and the source
@@ -7,13 +8,13 @@
 
 use super::{
     Mirror, connect,
-    hand_over::{copy_final_state, hand_over},
+    hand_over::{copy_final_state, draining_for, hand_over},
     own_offsets, topics,
 };
 use crate::{
     Node, POLL_INTERVAL, SWITCHOVER_POLL_INTERVAL,
     error::{Result, list},
-    recovery_point::{Measurement, Needs},
+    recovery_point::{Listing, Measurement, Needs},
     status::{self, Outcome},
 };
 use futures_util::future::select;
@@ -21,11 +22,12 @@ use highwater_broker::controller::machine::{Link, LinkState, MirrorEdit};
 use highwater_protocol::{
     api::{HandOver, MirrorChange, MirroredTopic},
     clock,
-    types::{TopicId, TopicName, format_duration},
+    types::{GroupName, TopicId, TopicName, format_duration},
 };
 use highwater_util::{Backoff, MirrorBug};
 use std::{
     cell::{Cell, RefCell},
+    collections::BTreeMap,
     pin::pin,
     time::Duration,
 };
@@ -62,7 +64,12 @@ pub(super) async fn run(node: &Node, name: &str, link: &Link) {
     let work = async {
         let Some(source) = connect(node, name, link).await else { return };
         let mirror = Mirror { node, name, link, source: &source };
-        select(pin!(attempt.wait_for_lag(&mirror)), pin!(mirror.copy_state())).await;
+        let prepare = async {
+            attempt.wait_for_lag(&mirror).await;
+            attempt.deadline.set(clock::now() + Duration::from_millis(attempt.timeout_ms));
+            attempt.wait_for_workers(&mirror).await;
+        };
+        select(pin!(prepare), pin!(mirror.copy_state())).await;
 
         node.findings.forget(|mirror| mirror == name);
         attempt.deadline.set(clock::now() + Duration::from_millis(attempt.timeout_ms));
@@ -112,11 +119,12 @@ impl Attempt {
     }
 
     async fn wait_for_lag(&self, mirror: &Mirror<'_>) {
-        let started = clock::now();
+        let (started, mut listing) = (clock::now(), Listing::default());
         loop {
             let round_started = clock::now();
             let accepted = LAG_ACCEPTED + started.elapsed() / WAIT_PER_SECOND_OF_LAG;
-            let lagging = find_lagging(mirror, accepted.min(Duration::from_millis(self.timeout_ms / 2))).await;
+            let timeout = Duration::from_millis(self.timeout_ms);
+            let lagging = find_lagging(mirror, accepted.min(timeout / 2), &mut listing).await;
             if lagging.as_ref().is_ok_and(String::is_empty) {
                 return;
             }
@@ -125,6 +133,33 @@ impl Attempt {
             let outcome = lagging.map(|lagging| Outcome { problems: Vec::new(), notes: vec![note(lagging)] });
             mirror.node.findings.record(mirror.name, JOB, self.record(outcome));
             tokio::time::sleep(POLL_INTERVAL.max(round_started.elapsed())).await;
+        }
+    }
+
+    /// Stops the leasing of jobs, and waits for the workers while they can still write their results.
+    async fn wait_for_workers(&self, mirror: &Mirror<'_>) {
+        let queues = work_queues(mirror);
+        let Some(source) = mirror.source.as_highwater().filter(|_| !queues.is_empty()) else { return };
+        // The first round may see a partition that has not stopped leasing yet.
+        let mut idle_rounds = 0;
+        while idle_rounds < 2 {
+            let round = async {
+                let request = HandOver { timeout_ms: self.timeout_ms, keeps_writers: true, ..hand_over(mirror)? };
+                source.alter(mirror.name, MirrorChange::Drain(request)).await?;
+                let leased = list(source.topics_with_leases(queues.clone()).await);
+                let note =
+                    format!("writers continue at the source, until workers have finished their jobs of: {leased}");
+                Ok(Outcome { problems: Vec::new(), notes: Vec::from_iter((!leased.is_empty()).then_some(note)) })
+            };
+            let outcome = round.await;
+            idle_rounds =
+                if outcome.as_ref().is_ok_and(|outcome| outcome.notes.is_empty()) { idle_rounds + 1 } else { 0 };
+            let mut outcome = self.record(outcome);
+            outcome
+                .iter_mut()
+                .for_each(|outcome| outcome.problems.push("a switchover has stopped the leasing of jobs".into()));
+            mirror.node.findings.record(mirror.name, JOB, outcome);
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -161,14 +196,29 @@ impl Attempt {
     }
 }
 
+/// Returns the topics of each queue that workers of the source may take jobs from.
+pub(crate) fn work_queues(mirror: &Mirror<'_>) -> BTreeMap<GroupName, Vec<TopicName>> {
+    let metadata = mirror.node.metadata();
+    let mut queues = BTreeMap::<_, Vec<_>>::new();
+    for (id, _) in metadata.mirrors.attached_to(mirror.name) {
+        let Some((name, topic)) = metadata.name_of(id).zip(metadata.topic(id)) else { continue };
+        for (group, queue) in topic.settings.queue_configs() {
+            if !queue.is_schedule() && metadata.mirrors.follows_queue(id, group) {
+                queues.entry(group.clone()).or_default().push(name.clone());
+            }
+        }
+    }
+    queues
+}
+
 /// Lists the partitions that lag by more than `accepted`; none if an earlier coordinator has drained the source.
-async fn find_lagging(mirror: &Mirror<'_>, accepted: Duration) -> Result<String> {
+async fn find_lagging(mirror: &Mirror<'_>, accepted: Duration, listing: &mut Listing) -> Result<String> {
     if let Some(source) = mirror.source.as_highwater()
-        && source.describe(mirror.name, None).await?.draining_for == Some(mirror.link.since)
+        && draining_for(mirror, &source.describe(mirror.name, None).await?) == Some(mirror.link.since)
     {
         return Ok(String::new());
     }
-    Ok(Measurement::take(mirror, Needs::Records).await?.older_than(accepted))
+    Ok(Measurement::take(mirror, Needs::Records, listing).await?.older_than(accepted))
 }
 
 /// Returns the topics that the source has, and that are not both sealed there and copied.

@@ -75,6 +75,9 @@ pub(super) async fn run(link: &Link<'_>, leader: u32) {
         link.throttle(response.bytes, started);
         for ((follower, wanted), fetched) in followers.into_iter().zip(wanted).zip(response.partitions) {
             match fetched {
+                Ok((fetched, _)) if fetched.is_omitted && link.source.as_highwater().is_none() => {
+                    follower.explain_stall(&Error::Unavailable("a quota of the source holds the fetches back".into()));
+                }
                 Ok((fetched, _)) if fetched.is_omitted => {}
                 Ok((fetched, converted)) => {
                     let permit = response.permit.clone();
@@ -155,6 +158,9 @@ impl Link<'_> {
         fetched: &mut FetchedPartition,
     ) -> Result<bool> {
         let Some(shared_end) = follower.shared_end else {
+            if let Some(comparison) = &mut fetched.comparison {
+                follower.verify_history(wanted, comparison).await;
+            }
             return markers::restore(follower, &self.source, wanted, fetched).await;
         };
         let is_usable = history::keep_shared(fetched, wanted.position.offset, shared_end);

@@ -16,7 +16,6 @@ mod partition;
 mod probe;
 mod progress;
 mod queues;
-mod recency;
 mod report;
 
 pub(crate) use partition::Follower;

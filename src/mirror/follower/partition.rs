@@ -11,7 +11,6 @@ use super::{
     fetch_loop::APPEND_WAIT_MAX,
     progress::LogStartCopy,
     queues::QueueCopy,
-    recency::Recency,
 };
 use crate::{
     Node, SWITCHOVER_POLL_INTERVAL,
@@ -21,12 +20,12 @@ use crate::{
 use highwater_broker::{
     controller::machine::{LinkedTopic, Metadata},
     partition::{
-        Handle,
-        machine::{MirrorProgress, MirrorRole, MirrorStep},
+        Handle, Recency,
+        machine::{Gap, MirrorProgress, MirrorRole, MirrorStep},
     },
 };
 use highwater_protocol::{
-    api::{Divergence, MirrorState},
+    api::{Divergence, MirrorState, SourcePartition},
     clock,
     limits::STATE_COPIES_SINCE,
     types::{TopicId, TopicName, TopicPartition},
@@ -81,7 +80,9 @@ pub(super) struct Fetches {
     pub(super) succeeded_at: Option<Instant>,
     /// When the source's records or queues were last seen to change.
     pub(super) changed_at: Option<Instant>,
-    source_start: u64,
+    pub(super) source_start: u64,
+    /// Since when a former primary has been seen to lack the source's oldest records.
+    pub(super) lacks_start_since: Option<Instant>,
     pub(super) source_end: Option<u64>,
     /// The number of the switchover for which the source has stopped changing.
     pub(super) sealed_for: Option<u64>,
@@ -212,6 +213,7 @@ impl Follower {
             bytes_max,
             wants_comparison: !progress.has_started || fetches.compared_at.is_none_or(|at| now >= at + interval),
             queues_checksum: fetches.queues.checksum_to_send().filter(|_| self.shared_end.is_none()),
+            promoted_at: (!progress.has_started && position.offset > 0).then_some(progress.promoted_at),
         };
         if self.state == MirrorState::Promoted {
             fetches.due_at = Some(now + WATCH_INTERVAL);
@@ -323,6 +325,8 @@ impl Follower {
         let previous_start = std::mem::replace(&mut fetches.source_start, fetched.log_start);
         let log_start =
             if fetched.comparison.is_some() { fetched.log_start } else { previous_start.min(fetched.log_start) };
+        let lacks_start = own.log_start > fetched.log_start && self.progress().was_deposed;
+        fetches.lacks_start_since = lacks_start.then(|| fetches.lacks_start_since.unwrap_or(started));
         fetches.log_start.observe(log_start, own.log_start, clock::now());
         self.handle.set_source_log_start(log_start);
     }
@@ -347,6 +351,10 @@ impl Follower {
 
         Ok(match divergence {
             Some(divergence) => Some((MirrorStep::Diverge(divergence), end)),
+            None if has_started && fetched.log_start > end && self.can_keep_records(node) => {
+                let to = fetched.log_start.min(end + Gap::OFFSETS_MAX);
+                Some((MirrorStep::Lose(Gap { from: end, to, ..Gap::default() }), to))
+            }
             None if !has_started || fetched.log_start > end => {
                 let to = fetched.log_start.max(end);
                 Some((MirrorStep::Start { from: end, to }, to))
@@ -355,20 +363,33 @@ impl Follower {
         })
     }
 
+    /// Whether the records before a loss can stay until the recovery point has passed their removal.
+    fn can_keep_records(&self, node: &Node) -> bool {
+        let own = self.handle.watermarks();
+        // The markers of open transactions may be among the lost records.
+        own.log_start < own.high_watermark && !self.handle.has_open_transactions() && node.can_rejoin()
+    }
+
+    /// Has a former primary share nothing with the source if the last batch that they should share differs.
+    pub(super) async fn verify_history(&self, wanted: &FetchPartition, comparison: &mut SourcePartition) {
+        let shared_end = wanted.promoted_at.and_then(|own| comparison.shared_end(wanted.position.offset, own));
+        let Some((shared_end, checksum)) = shared_end.zip(comparison.shared_checksum) else { return };
+        if self.handle.checksum_before(shared_end).await.is_some_and(|own| own != checksum) {
+            comparison.promoted_at = Some(0);
+        }
+    }
+
     /// Returns where the log of a former primary, which ends at `end`, begins to differ from that of the new one.
     fn compare_with_successor(&self, node: &Node, end: u64, fetched: &FetchedPartition) -> Result<Option<Divergence>> {
         let Some(comparison) = &fetched.comparison else { return Ok(Some(Divergence { epoch: None, offset: 0 })) };
         let not_promoted = || Error::Unavailable("the source has not promoted the partition yet".into());
-        let mut shared_end = comparison.promoted_at.ok_or_else(not_promoted)?;
-        if comparison.is_uncompared {
-            // It may still have records that this cluster lacked at its own promotion.
-            shared_end = shared_end.min(self.progress().promoted_at);
-        }
+        let shared_end = comparison.shared_end(end, self.progress().promoted_at).ok_or_else(not_promoted)?;
 
         // The tombstones for the shared records may be gone since.
         let topic = self.handle.partition().topic;
         let compaction = node.service.controller.with_metadata(|metadata| metadata.topic(topic)?.settings.compaction());
-        let offset = if compaction.is_some() && comparison.compacted_end > shared_end { 0 } else { shared_end };
+        let lacks_tombstones = comparison.compacted_end > shared_end && !comparison.has_all_tombstones;
+        let offset = if compaction.is_some() && lacks_tombstones { 0 } else { shared_end };
         let is_ahead = end > shared_end && !MirrorBug::DivergenceIgnored.is_injected();
         Ok(is_ahead.then_some(Divergence { epoch: None, offset }))
     }

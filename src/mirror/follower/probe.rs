@@ -20,8 +20,8 @@ use std::{
     time::Duration,
 };
 
-/// Longest time for all partitions. An administrator waits for the plan.
-const TIMEOUT: Duration = Duration::from_secs(40);
+/// Longest time for all partitions. The request for a plan has 30 s in all.
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// Together, the attempts outlast an election at the source.
 const ATTEMPTS_MAX: u32 = 12;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -170,6 +170,7 @@ fn to_request(leader: Leader, partition: &Partition) -> FetchPartition {
         bytes_max: PARTITION_BYTES_MAX,
         wants_comparison: true,
         queues_checksum: None,
+        promoted_at: None,
     }
 }
 

@@ -100,7 +100,7 @@ impl Follower {
         let passed = waiting.filter(|(_, read_at)| point.has_passed(*read_at));
         let allowed = passed.map_or(allowed, |(offset, _)| offset.max(allowed));
         if allowed.min(end) > self.handle.watermarks().log_start {
-            let offset = self.handle.first_held_offset((&self.name, &topic.settings), allowed.min(end)).await;
+            let offset = self.handle.first_held_offset(&metadata, allowed.min(end)).await;
             if offset > self.handle.watermarks().log_start {
                 self.handle.append_mirrored(vec![Trim { offset }.command()]).await?;
             }

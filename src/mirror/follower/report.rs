@@ -15,6 +15,8 @@ use tokio::time::Instant;
 
 /// Time without a successful fetch after which a partition counts as stalled.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time in which the source's retention catches up with that of a former primary.
+const RETENTION_DELAY: Duration = Duration::from_secs(90);
 
 impl Follower {
     /// Describes the partition, but for its open transactions. Losses up to `acknowledged_ms` are no problem.
@@ -43,14 +45,16 @@ impl Follower {
         }
 
         let ms_ago = |at: Instant| millis(clock::now() - at);
-        let is_complete = fetches.source_end == Some(end) && fetches.has_progress() && progress.has_started;
+        let has_start = fetches.lacks_start_since.is_none();
+        let is_complete =
+            has_start && fetches.source_end == Some(end) && fetches.has_progress() && progress.has_started;
         let unchanged = fetches.succeeded_at.zip(fetches.changed_at).filter(|_| fetches.has_progress());
         construct!(MirroredPartition {
             source_end: fetches.source_end,
             fetched_ms_ago: fetches.succeeded_at.map(ms_ago),
             unchanged_ms: unchanged.map_or(0, |(succeeded_at, changed_at)| millis(succeeded_at - changed_at)),
             drained_for: fetches.sealed_for.filter(|_| is_complete && progress.diverged_at.is_none()),
-            copied_ms_ago: fetches.copied.as_of(watermarks.high_watermark).map(ms_ago),
+            copied_ms_ago: fetches.copied.as_of(watermarks.high_watermark).filter(|_| has_start).map(ms_ago),
             decided_ms_ago: fetches.decided.as_of(watermarks.last_stable).map(ms_ago),
             ..own
         })
@@ -89,6 +93,14 @@ impl Follower {
             return Some(format!(
                 "stopped: from offset {offset} on, the records differ from the source's; run `highwater mirror resync \
                  {link} --topics {name}`"
+            ));
+        }
+        if fetches.lacks_start_since.is_some_and(|since| since.elapsed() >= RETENTION_DELAY) {
+            return Some(format!(
+                "this cluster deleted the offsets {} to {} as the primary, and the source still has them; run `highwater \
+                 mirror resync {link} --topics {name}`",
+                fetches.source_start,
+                self.handle.watermarks().log_start.saturating_sub(1)
             ));
         }
         match &fetches.error {

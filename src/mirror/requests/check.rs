@@ -3,7 +3,7 @@
 use crate::{
     Node,
     coordinator::{
-        Mirror, groups, hand_over,
+        Mirror, groups, hand_over, security,
         topics::{self, Surveyed},
     },
     error::{Error, Result},
@@ -19,7 +19,7 @@ use highwater_protocol::{
     construct,
     copy::{Copier, OLD_SOURCE_NOTE, OLD_TARGET_NOTE},
     limits::{self, STATE_COPIES_SINCE},
-    types::NAME_BYTES_MAX,
+    types::{NAME_BYTES_MAX, TopicName},
 };
 use std::collections::BTreeSet;
 
@@ -92,11 +92,9 @@ pub(super) async fn source(node: &Node, name: &str, config: MirrorConfig) -> Res
     check_patterns(&mirror, &mut plan).await?;
     follower::probe(node, &source, &copied, |_, _| 0, &mut plan).await;
     check_groups(&mirror, &copied, &mut plan).await?;
-    if !link.config.skips_security {
-        let advice =
-            |error| Error::Invalid(format!("cannot read the users and ACLs: {error}; --no-security leaves them out"));
-        plan.notes.extend(source.security(name, None).await.map_err(advice)?.notes);
-    }
+    let advice =
+        |error| Error::Invalid(format!("cannot read the users and ACLs: {error}; --no-security leaves them out"));
+    plan.notes.extend(security::check(&mirror, &mut plan.blockers).await.map_err(advice)?);
     plan.blockers.extend(reverse_link(&mirror, Vec::new()).await);
 
     plan.notes.extend(source.limitations());
@@ -175,12 +173,16 @@ async fn check_patterns(mirror: &Mirror<'_>, plan: &mut MirrorPlan) -> Result<()
         }
     }
 
-    if !config.selects(SCHEMAS_TOPIC)
-        && mirror.source.topics(None).await?.iter().any(|topic| topic.name == SCHEMAS_TOPIC)
-    {
+    if config.selects(SCHEMAS_TOPIC) {
+        return Ok(());
+    }
+    // Kafka rejects the name of a topic that the user may not describe, whether or not that exists.
+    let names = mirror.source.as_highwater().is_none().then(|| vec![TopicName::from_static(SCHEMAS_TOPIC)]);
+    if let Some(schemas) = mirror.source.topics(names).await?.iter().find(|topic| topic.name == SCHEMAS_TOPIC) {
         plan.notes.push(format!(
-            "the source has a schema registry's topic {SCHEMAS_TOPIC}, which the mirror does not select; records that \
-             refer to its schemas cannot be decoded without it"
+            "the source {} a schema registry's topic {SCHEMAS_TOPIC}, which the mirror does not select; records that refer \
+             to its schemas cannot be decoded without it",
+            if schemas.error.is_some() { "may have" } else { "has" }
         ));
     }
     Ok(())

@@ -3,6 +3,7 @@
 mod check;
 mod plans;
 mod promotion;
+mod transactions;
 
 use crate::{
     COMMAND_TIMEOUT, Node,

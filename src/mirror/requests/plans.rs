@@ -1,22 +1,17 @@
 //! The parts of a promotion's plan that only a switchover or only a failover has.
 
-use super::check;
+use super::{check, transactions};
 use crate::{
+    Node,
     coordinator::{Mirror, hand_over, switchover},
     error::{Error, Result, list},
 };
 use highwater_broker::controller::machine::Link;
 use highwater_protocol::{
     api::{MirrorPlan, MirroredPartition, MirroredTopic, Promotion},
-    types::{ProducerId, format_duration},
+    types::format_duration,
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
-
-/// The most transactions that a plan names.
-const LISTED_TRANSACTIONS_MAX: usize = 2_000;
+use std::{collections::BTreeSet, time::Duration};
 
 /// Adds what prevents or delays a switchover.
 pub(super) async fn check_switchover(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan) -> Result<()> {
@@ -50,40 +45,50 @@ pub(super) async fn check_switchover(mirror: &Mirror<'_>, promotion: &Promotion,
 
     let timeout = format_duration(promotion.timeout_ms.unwrap_or(switchover::TIMEOUT_MS_DEFAULT));
     plan.notes.push(format!(
-        "once this cluster has caught up, the source stops taking writes and leasing jobs; the switchover cancels itself \
-         if the first takes more than {}, or the rest more than {timeout}",
+        "once this cluster has caught up, the source stops leasing jobs, and then stops taking writes; the switchover \
+         cancels itself if the first takes more than {}, or a later step more than {timeout}",
         format_duration(switchover::LAG_WAIT_MS_MAX)
     ));
 
-    let metadata = mirror.node.metadata();
-    let mut queues = BTreeMap::<_, Vec<_>>::new();
-    for (name, topic) in copies.iter().filter_map(|copy| metadata.topics.get_key_value(copy.name.as_str())) {
-        for (group, _) in
-            topic.settings.queue_configs().filter(|(group, _)| metadata.mirrors.follows_queue(topic.id, group))
-        {
-            queues.entry(group.clone()).or_default().push(name.clone());
-        }
-    }
-    let leased = list(source.topics_with_leases(queues).await);
+    let leased = list(source.topics_with_leases(switchover::work_queues(mirror)).await);
     if !leased.is_empty() {
         plan.notes.push(format!("workers hold jobs of these topics, and must finish them within {timeout}: {leased}"));
+    }
+    let has_open = |topic: &&&MirroredTopic| topic.partitions.iter().any(|own| !own.open_transactions.is_empty());
+    let open = list(copies.iter().filter(has_open).map(|topic| &topic.name));
+    if !open.is_empty() {
+        plan.notes
+            .push(format!("these topics have open transactions, for which all writers wait up to {timeout}: {open}"));
     }
     Ok(())
 }
 
 /// Describes what a forced promotion of these topics, which are `all` of the mirror or not, may leave behind.
-pub(super) fn describe_failover(link: &Link, topics: &[MirroredTopic], are_all: bool) -> Vec<String> {
+pub(super) async fn describe_failover(
+    node: &Node,
+    (name, link): (&str, &Link),
+    topics: &[MirroredTopic],
+    are_all: bool,
+) -> Vec<String> {
     let mut notes = Vec::new();
+    let stored_age_ms = (link.copied_ms > 0).then(|| node.service.env.now_ms().saturating_sub(link.copied_ms));
     for topic in topics {
-        notes.push(describe_missing_records(topic));
+        notes.push(describe_missing_records(topic, stored_age_ms));
         notes.extend(topic.problems());
     }
-    notes.extend(describe_transactions(topics));
+    notes.extend(transactions::describe(node, link, topics).await);
     notes.push(
         "what the source's clients consumed since the copy last had all records is delivered again, including completed \
          jobs and scheduled records"
             .into(),
     );
+    if link.was_primary && node.metadata().mirrors.has_side_topics(name) {
+        notes.push(
+            "this cluster has set records aside; its groups and queues that have not got the source's positions since begin \
+             again at their oldest records"
+                .into(),
+        );
+    }
     if are_all && link.config.reverse.is_some() {
         notes.push(
             "if the source is running, or when it returns, it becomes read-only and sets its uncopied records aside; do \
@@ -94,11 +99,11 @@ pub(super) fn describe_failover(link: &Link, topics: &[MirroredTopic], are_all: 
     notes
 }
 
-fn describe_missing_records(topic: &MirroredTopic) -> String {
+fn describe_missing_records(topic: &MirroredTopic, stored_age_ms: Option<u64>) -> String {
     let name = &topic.name;
     let ends = list(topic.partitions.iter().map(|it| format!("{}:{}", it.partition, it.end)));
     let known = topic.partitions.iter().filter_map(MirroredPartition::lag).fold(0, u64::saturating_add);
-    match topic.fetched_ms_ago() {
+    match topic.fetched_ms_ago().or(stored_age_ms) {
         Some(ms) => format!(
             "{name}: {known} records are known to be missing, and any that the source took in the last {:.1} s; the copy \
              ends at (partition:offset) {ends}",
@@ -108,33 +113,4 @@ fn describe_missing_records(topic: &MirroredTopic) -> String {
             format!("{name}: an unknown number of records may be missing; the copy ends at (partition:offset) {ends}")
         }
     }
-}
-
-/// Names each transaction that is open in any partition, and the partitions in which committed ones may lack records.
-fn describe_transactions(topics: &[MirroredTopic]) -> Vec<String> {
-    let mut open = BTreeMap::<ProducerId, Vec<String>>::new();
-    let mut lagging = Vec::new();
-    for (topic, partition) in topics.iter().flat_map(|topic| topic.partitions.iter().map(move |own| (topic, own))) {
-        let name = format!("{}/{}", topic.name, partition.partition);
-        for (producer, offset) in &partition.open_transactions {
-            open.entry(*producer).or_default().push(format!("{name} from offset {offset}"));
-        }
-        lagging.extend((partition.lag() != Some(0)).then_some(name));
-    }
-
-    let describe = |(producer, places): (&ProducerId, &Vec<String>)| {
-        format!(
-            "the open transaction of producer {} is aborted, even if other partitions have committed it: {}",
-            producer.0,
-            list(places)
-        )
-    };
-    let mut notes: Vec<_> = open.iter().take(LISTED_TRANSACTIONS_MAX).map(describe).collect();
-    if open.len() > notes.len() {
-        notes.push(format!("{} more open transactions are aborted", open.len() - notes.len()));
-    }
-    if !lagging.is_empty() {
-        notes.push(format!("transactions that are committed here may lack their records in: {}", list(lagging)));
-    }
-    notes
 }

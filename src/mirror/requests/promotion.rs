@@ -11,7 +11,7 @@ use crate::{
         topics::{self, Surveyed},
     },
     error::{Error, Result, list},
-    source::Source,
+    source::{Groups, Source},
     status,
 };
 use highwater_broker::controller::machine::{Link, LinkState, MirrorEdit};
@@ -29,8 +29,8 @@ const QUIET_MS: u64 = 3_000;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 /// The timeouts that a switchover may have, in milliseconds.
 const SWITCHOVER_TIMEOUTS_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
-/// Longest time that a promotion waits for the partitions to take writes.
-const WRITABLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest time that a promotion waits for the partitions to take writes. Its request has 30 s in all.
+const WRITABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Promotion) -> Result<MirrorPlan> {
     let Promotion { mode, topics, dry_run, .. } = &promotion;
@@ -48,8 +48,8 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     let status_notes = std::mem::take(&mut status.notes);
     plan.topics = select(status, topics)?;
 
-    // Forcing a promotion again decides between two clusters that have both been promoted.
-    let is_repeated = is_forced && topics.is_empty() && state == MirrorState::Promoted;
+    // Forcing a promotion again decides against another cluster that has been promoted too.
+    let is_repeated = is_forced && topics.is_empty() && matches!(link.state, LinkState::Promoted { .. });
     let is_done = match topics.is_empty() {
         true => matches!(link.state, LinkState::Promoted { .. }),
         false => plan.topics.iter().all(|topic| !topic.state.is_mirror() && topic.state != MirrorState::Draining),
@@ -57,6 +57,9 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     if is_done && !is_repeated {
         plan.topics.clear();
         plan.notes.push("the topics have been promoted already".into());
+        if *mode == PromotionMode::Switchover {
+            plan.notes.push("this cluster is the primary; to switch back, run the command on the other one".into());
+        }
         return Ok(plan);
     }
     if !topics.is_empty() && (*mode == PromotionMode::Switchover || (link.config.reverse.is_some() && !is_forced)) {
@@ -64,7 +67,9 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     }
 
     match mode {
-        PromotionMode::Forced => plan.notes = plans::describe_failover(link, &plan.topics, topics.is_empty()),
+        PromotionMode::Forced => {
+            plan.notes = plans::describe_failover(node, (name, link), &plan.topics, topics.is_empty()).await
+        }
         PromotionMode::Switchover if state == MirrorState::SwitchingOver => return Ok(plan),
         _ => {
             require(name, link, "promote", state == MirrorState::Mirroring)?;
@@ -169,7 +174,11 @@ async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan
     }
 
     plan.notes.extend(old_source_note(mirror.source).await?);
-    let groups = mirror.source.groups(&groups::selection(mirror), false).await?.groups;
+    security::check(mirror, &mut plan.blockers).await?;
+    // A switchover waits for the transactions that hold offsets.
+    let is_final = promotion.mode != PromotionMode::Switchover;
+    let Groups { groups, error, .. } = mirror.source.groups(&groups::selection(mirror), is_final).await?;
+    plan.blockers.extend(error.map(|error| format!("the group offsets cannot be read: {error}")));
     let active = groups
         .iter()
         .filter(|it| it.has_members && it.offsets.iter().any(|at| plan.topics.iter().any(|it| it.name == at.topic)));

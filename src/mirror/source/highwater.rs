@@ -16,7 +16,7 @@ use highwater_protocol::{
     api::{self, Message, MirrorChange, MirrorPlan, MirrorPosition, MirrorSource, Refused},
     batch::{self, Header},
     copy::Copier,
-    types::{GroupName, NodeId, TopicName},
+    types::{GroupName, NodeId, TopicName, settings::Setting},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -98,7 +98,10 @@ impl Highwater {
     }
 
     pub(crate) async fn describe(&self, name: &str, security_version: Option<u64>) -> Result<MirrorSource> {
-        let request = api::ReadMirrorSource { name: name.into(), security_version };
+        self.read(api::ReadMirrorSource { name: name.into(), security_version, wants_hidden_topics: false }).await
+    }
+
+    async fn read(&self, request: api::ReadMirrorSource) -> Result<MirrorSource> {
         match self.admin.call_any_node(request.into()).await.map_err(source_error)? {
             Message::MirrorSource(source) => Ok(source),
             _ => Err(malformed("ReadMirrorSource")),
@@ -111,6 +114,7 @@ impl Highwater {
     }
 
     pub(super) async fn topics(&self, names: Option<Vec<TopicName>>) -> Result<Vec<Topic>> {
+        let hidden = if names.is_none() { self.hidden_topics().await? } else { Vec::new() };
         let names = names.filter(|names| names.len() <= NAMED_TOPICS_MAX);
         let topics = self.admin.fetch_metadata(names).await.map_err(source_error)?;
         let to_leader = |it: &api::PartitionMetadata| Some(Leader { node: it.leader?.0, epoch: it.leader_epoch });
@@ -122,7 +126,23 @@ impl Highwater {
             settings: topic.settings,
             ..Topic::default()
         };
-        Ok(topics.into_iter().map(to_topic).collect())
+        Ok(hidden.into_iter().chain(topics.into_iter().map(to_topic)).collect())
+    }
+
+    /// Describes the schedules and dead-letter topics that the user cannot see, as copies of their originals.
+    async fn hidden_topics(&self) -> Result<Vec<Topic>> {
+        let hidden =
+            self.read(api::ReadMirrorSource { wants_hidden_topics: true, ..Default::default() }).await?.hidden_topics;
+        let to_topic = |originals: &[(TopicName, TopicName)]| Topic {
+            name: originals[0].0.to_string(),
+            settings: originals.iter().map(|(_, original)| Setting::CopyOf(original).entry()).collect(),
+            error: Some(Error::Invalid(format!(
+                "it holds records of {}, but the mirror's user may not read it; grant that, or leave it out with --exclude",
+                originals[0].1
+            ))),
+            ..Topic::default()
+        };
+        Ok(hidden.chunk_by(|a, b| a.0 == b.0).map(to_topic).collect())
     }
 
     pub(super) async fn read_settings(&self, topics: &mut [Topic]) -> Result<BTreeMap<String, String>> {
@@ -144,6 +164,7 @@ impl Highwater {
                 }) => {
                     (topic.settings, topic.creator, topic.replication_factor) = (settings, creator, replication_factor);
                 }
+                None if topic.error.is_some() => {}
                 None => topic.error = Some(Error::Unavailable("the source has just created or deleted it".into())),
             }
         }
@@ -221,6 +242,7 @@ impl Highwater {
             offset: it.position.offset,
             epoch: it.position.epoch,
             queues_checksum: it.queues_checksum.filter(|_| it.wants_comparison),
+            promoted_at: it.promoted_at,
         };
         let partitions: Vec<_> = wanted.iter().zip(&due).filter(|(_, is_due)| **is_due).map(to_position).collect();
 
@@ -305,6 +327,7 @@ impl Highwater {
         Ok(Security {
             changes: source.security.map(|_| changes),
             version: source.security_version,
+            cluster_id: Some(source.cluster_id),
             copied: source.copied_security,
             notes: notes.into_iter().collect(),
         })

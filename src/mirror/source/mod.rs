@@ -87,6 +87,8 @@ pub(crate) struct FetchPartition {
     pub(crate) wants_comparison: bool,
     /// See [`highwater_protocol::api::MirrorPosition::queues_checksum`].
     pub(crate) queues_checksum: Option<u32>,
+    /// See [`highwater_protocol::api::MirrorPosition::promoted_at`].
+    pub(crate) promoted_at: Option<u64>,
 }
 
 /// A partition at the source.
@@ -159,6 +161,8 @@ pub(crate) struct Security {
     /// The changes that create them; `None` if they have the known version, or may not be read.
     pub(crate) changes: Option<Vec<SecurityChange>>,
     pub(crate) version: u64,
+    /// The id of a Highwater source.
+    pub(crate) cluster_id: Option<u64>,
     /// The keys of the items that the source copied from this cluster before the two exchanged their roles.
     pub(crate) copied: Vec<Binary>,
     /// What does not carry over.

@@ -319,9 +319,7 @@ impl Planner<'_> {
             substitute = Substitute::default();
         }
         let version = self.replay.state.mirror().version + 1;
-        substitute
-            .transactions
-            .splice(..0, role.map(|role| MirrorStep::SetRole { role, version, is_forced: true }.command()));
+        substitute.transactions.splice(..0, role.map(|role| MirrorStep::set_role(role, version, true).command()));
         self.has_uncounted |= known_end.is_none();
         substitute.entries = damage.entries.clone();
         substitute.stamp_ms =

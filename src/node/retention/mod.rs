@@ -241,8 +241,8 @@ async fn retention_offset(
     if limit <= handle.watermarks().log_start {
         return Ok(0);
     }
-    let topic = metadata.name_of(handle.partition().topic).and_then(|name| metadata.topics.get_key_value(name));
-    let Some((name, topic)) = topic.filter(|(_, topic)| topic.settings.cleanup_policy().deletes) else { return Ok(0) };
+    let topic = metadata.topic(handle.partition().topic);
+    let Some(topic) = topic.filter(|topic| topic.settings.cleanup_policy().deletes) else { return Ok(0) };
     // Read before the search, so that records appended meanwhile are not trimmed if the search finds nothing to keep.
     let end = handle.watermarks().high_watermark;
     let log = hosted.raft.log();
@@ -266,7 +266,7 @@ async fn retention_offset(
     }
 
     let offset = offset.min(limit);
-    let held = handle.first_held_offset((name, &topic.settings), offset).await;
+    let held = handle.first_held_offset(metadata, offset).await;
     Ok(match topic.settings.retention_hold_bytes().filter(|_| held < offset) {
         Some(bytes) => held.max(offset.min(offset_within(bytes).await?)),
         None => held,

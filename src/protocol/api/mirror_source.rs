@@ -2,7 +2,7 @@
 //! fetches the records themselves like any consumer.
 
 use super::{Binary, CommitOffset, Divergence, OffsetCopyMode, Refused};
-use crate::types::{GroupName, TopicId, is_zero, security::SecurityChange};
+use crate::types::{GroupName, TopicId, TopicName, is_zero, security::SecurityChange};
 use serde::{Deserialize, Serialize};
 use std::ops::Not;
 
@@ -15,6 +15,9 @@ pub struct ReadMirrorSource {
     /// The version of the security state that the mirror has; absent if it copies none.
     #[serde(rename = "s", default)]
     pub security_version: Option<u64>,
+    /// Whether the response is to list the [hidden topics](MirrorSource::hidden_topics).
+    #[serde(rename = "h", default, skip_serializing_if = "Not::not")]
+    pub wants_hidden_topics: bool,
 }
 
 /// Response to [`ReadMirrorSource`].
@@ -38,6 +41,12 @@ pub struct MirrorSource {
     /// Number of promotions that the source's mirror of this name knows of.
     #[serde(rename = "e", default, skip_serializing_if = "is_zero")]
     pub epoch: u64,
+    /// Id of the other cluster of that mirror; 0 if it is unknown.
+    #[serde(rename = "p", default, skip_serializing_if = "is_zero")]
+    pub peer_id: u64,
+    /// The schedules and dead-letter topics that the user may not describe, each with its original, which the user may read.
+    #[serde(rename = "h", default, skip_serializing_if = "Vec::is_empty")]
+    pub hidden_topics: Vec<(TopicName, TopicName)>,
 }
 
 /// Compares mirrored partitions with those that the responding node leads.
@@ -66,6 +75,9 @@ pub struct MirrorPosition {
     /// Checksum of the state of the work queues that the mirror has; absent if it does not want that state now.
     #[serde(rename = "q", default)]
     pub queues_checksum: Option<u32>,
+    /// Until a former primary has compared its log: the end of that log at its own last promotion.
+    #[serde(rename = "f", default, skip_serializing_if = "Option::is_none")]
+    pub promoted_at: Option<u64>,
 }
 
 /// Response to [`CompareMirror`].
@@ -110,6 +122,21 @@ pub struct SourcePartition {
     /// That state, if the checksums differ. A large one is left out while the mirror lags, or the response is full.
     #[serde(rename = "q", skip_serializing_if = "Option::is_none")]
     pub queues: Option<Binary>,
+    /// For a former primary, a checksum of the last batch below [`shared_end`](Self::shared_end), if that can be read.
+    #[serde(rename = "b", skip_serializing_if = "Option::is_none")]
+    pub shared_checksum: Option<u32>,
+    /// Whether compaction has kept all tombstones that were written since the promotion.
+    #[serde(rename = "t", skip_serializing_if = "Not::not")]
+    pub has_all_tombstones: bool,
+}
+
+impl SourcePartition {
+    /// Returns the offset below which a former primary should have the same records, given the end of its log now and at its
+    /// own promotion. `None` unless the source is promoted.
+    pub fn shared_end(&self, end: u64, promoted_at: u64) -> Option<u64> {
+        // Without a comparison, the source may still have records that the other cluster lacked at its promotion.
+        Some(self.promoted_at?.min(end).min(if self.is_uncompared { promoted_at } else { u64::MAX }))
+    }
 }
 
 /// Sets a consumer group's offsets to those that it has at the source of a mirror. An offset

@@ -38,7 +38,7 @@ pub(super) const RECORDS: Part = part(
 );
 pub(super) const JOBS: Part = part(
     "the states and attempts of jobs and scheduled records",
-    [Except("the checks of half messages"), Except("the progress of the last two recovery intervals"), Yes, No],
+    [Except("the checks of half messages"), Except("the progress whose results are not saved yet"), Yes, No],
 );
 pub(super) const PRODUCERS: Part = part("the sequence numbers of producers", [No, No, Yes, No]);
 pub(super) const TRANSACTIONS: Part = part("transactional ids and open transactions", [No; 4]);

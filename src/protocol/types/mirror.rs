@@ -140,6 +140,12 @@ pub struct HandOver {
     /// Whether the sender is about to be promoted. The source must still be draining, and then gives up its timeout.
     #[serde(rename = "f", default, skip_serializing_if = "Not::not")]
     pub is_final: bool,
+    /// Whether the source only stops leasing jobs for now, so that its workers can still write their results.
+    #[serde(rename = "w", default, skip_serializing_if = "Not::not")]
+    pub keeps_writers: bool,
+    /// Id of the sender's cluster; 0 before release 0.1.4.
+    #[serde(rename = "i", default, skip_serializing_if = "is_zero")]
+    pub cluster_id: u64,
 }
 
 /// How a copied offset treats one that its consumer group has committed in the mirror's cluster.
@@ -157,6 +163,10 @@ pub enum OffsetCopyMode {
     /// partitions of the given offsets count. Needs feature level 5.
     #[serde(rename = "p")]
     Promote,
+    /// The offsets are lower bounds for those of the source, which are not due yet. They raise the copies, and stand in for
+    /// missing ones. Without `takes_over`, they are also stored as the source's. Needs feature level 5.
+    #[serde(rename = "l")]
+    LowerBound,
 }
 
 impl OffsetCopyMode {

@@ -22,6 +22,7 @@ CERTIFICATES = {
     "V1EXPIRED": ("127.0.0.1", 0, ""),
     "V1OTHER": ("other", 2, ""),
     "V3OTHER": ("other", 2, VERSION_3),
+    "V3LIMITED": ("127.0.0.1", 2, VERSION_3),
     "ALTERNATIVE": ("127.0.0.1", 2, "subjectAltName=DNS:other"),
 }
 
@@ -39,6 +40,8 @@ def setup() -> Iterator[Setup]:
     # The second CA has the name of the first, but another key.
     for name in ("ca", "impostor"):
         openssl(f"req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=ca -out {name}.pem -keyout {name}.key")
+    limit = "-addext nameConstraints=critical,permitted;DNS:.team.example"
+    openssl(f"req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=limited {limit} -out limited.pem -keyout limited.key")
     openssl("genrsa -out broker.key 2048")
     protocols = ",".join(f"{name}:SSL" for name in CERTIFICATES)
     config: dict[str, object] = {
@@ -57,7 +60,8 @@ def setup() -> Iterator[Setup]:
         (kafka.secrets / "extension").write_text(extension)
         openssl(f"req -new -key broker.key -subj /O=shop/CN={common_name} -out request.pem")
         extensions = "-extfile extension" if extension else ""
-        openssl(f"x509 -req -in request.pem -CA ca.pem -CAkey ca.key -days {days} {extensions} -out {name}.pem")
+        ca = "limited" if name == "V3LIMITED" else "ca"
+        openssl(f"x509 -req -in request.pem -CA {ca}.pem -CAkey {ca}.key -days {days} {extensions} -out {name}.pem")
         openssl(f"pkcs12 -export -in {name}.pem -inkey broker.key -out {name}.p12 -passout pass:password")
         config[f"listener.name.{name.lower()}.ssl.keystore.location"] = kafka.secrets / f"{name}.p12"
     kafka.config = config
@@ -76,6 +80,7 @@ def setup() -> Iterator[Setup]:
         *((name, "ca=impostor.pem&common_name=true", "invalid peer certificate") for name in ("V3", "V1")),
         *((name, "ca=ca.pem&common_name=true", "not valid for name") for name in ("V3OTHER", "V1OTHER", "ALTERNATIVE")),
         ("V3OTHER", "ca=ca.pem&server_name=other&common_name=false", "not valid for name"),
+        ("V3LIMITED", "ca=limited.pem&common_name=true", "name constraints"),
         ("V1EXPIRED", "ca=ca.pem&common_name=true", "xpired"),
     ],
 )

@@ -73,6 +73,8 @@ async fn partition_without_a_survivor_continues_with_its_archived_records_and_qu
     world.produce(0..70).await?;
     world.work(20).await?;
     admin.delete_records(&ORDERS, 0, 5).await?;
+    // The transaction would hold the queue's position back.
+    sleep(TWO_ROUNDS).await;
     let _open = world.begin(999).await?;
     sleep(2 * TWO_ROUNDS).await;
 

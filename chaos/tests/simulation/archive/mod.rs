@@ -6,6 +6,7 @@ mod faults;
 mod history;
 mod lineage;
 mod operator;
+mod positions;
 mod readers;
 mod records;
 mod restore;

@@ -7,6 +7,7 @@ mod operator;
 mod pair;
 mod progress;
 mod rejoin;
+mod replaced_sources;
 mod simulation;
 mod switchover;
 

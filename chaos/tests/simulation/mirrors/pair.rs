@@ -2,7 +2,7 @@
 
 use super::*;
 use highwater::{
-    GroupName, NewTopic, NodeId, Position, Record,
+    GroupName, NewTopic, NodeId, Position, Record, Transaction,
     client::{MirrorConfig, MirrorPlan, MirrorState, Promotion, PromotionMode},
 };
 use highwater_protocol::construct;
@@ -109,6 +109,24 @@ impl Site {
 
     pub(super) async fn values(&self, topic: &TopicName) -> Vec<String> {
         read(&self.client, topic).await.unwrap().into_iter().map(|(.., value)| value).collect()
+    }
+
+    /// Writes a record in a transaction that stays open.
+    pub(super) async fn begin(&self, topic: &TopicName) -> Transaction {
+        let mut transaction = self.client.transaction();
+        transaction.send(Record::new(topic.clone(), "open")).await.unwrap();
+        transaction.write_records().await.unwrap();
+        transaction
+    }
+
+    /// Completes a job of the queue `billing` on `orders`, and returns its value.
+    pub(super) async fn next_job(&self) -> String {
+        let mut jobs = self.client.worker(BILLING).topics([ORDERS]).concurrency(1).jobs().await.unwrap();
+        let job = timeout(WAIT_TIMEOUT, jobs.next()).await.unwrap().unwrap().unwrap();
+        let value = job.record.text().unwrap().to_owned();
+        job.done().await.unwrap();
+        jobs.close().await;
+        value
     }
 
     /// Commits an offset of the consumer group `audit` in `orders`.

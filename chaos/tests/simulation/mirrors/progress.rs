@@ -1,32 +1,27 @@
 //! Progress on a standby: it never overtakes the records that the source had written by then.
 
 use super::{pair::*, *};
-use highwater::{NewQueue, NewTopic, Record, client::PromotionMode};
+use highwater::{
+    NewQueue, NewTopic, Position, Record,
+    client::{Promotion, PromotionMode},
+};
+use highwater_protocol::construct;
 
 /// Time in which a mirror without lag copies any progress.
 const COPY_TIME: Duration = Duration::from_secs(10);
-
-async fn next_job(site: &Site) -> String {
-    let mut jobs = site.client.worker(BILLING).topics([ORDERS]).concurrency(1).jobs().await.unwrap();
-    let job = timeout(WAIT_TIMEOUT, jobs.next()).await.unwrap().unwrap().unwrap();
-    let value = job.record.text().unwrap().to_owned();
-    job.done().await.unwrap();
-    jobs.close().await;
-    value
-}
 
 #[test]
 fn failover_repeats_the_work_whose_results_were_not_copied() {
     on_pair(async |east, west| {
         east.admin.ensure_queue(NewQueue::new(BILLING, [ORDERS])).await.unwrap();
         east.write(&ORDERS, &["first", "second", "third"]).await;
-        assert_eq!(next_job(east).await, "first");
+        assert_eq!(east.next_job().await, "first");
         east.commit(1).await;
         west.wait_until_copied().await;
 
         west.set_throttled(true).await;
         east.write_backlog(&RESULTS).await;
-        assert_eq!(next_job(east).await, "second");
+        assert_eq!(east.next_job().await, "second");
         east.commit(2).await;
         sleep(COPY_TIME * 4).await;
         let notes = status(&west.admin).await.unwrap().notes;
@@ -34,7 +29,7 @@ fn failover_repeats_the_work_whose_results_were_not_copied() {
         east.stop();
         west.promote(PromotionMode::Forced).await;
         assert_eq!(west.committed().await, Some(1));
-        assert_eq!(next_job(west).await, "second");
+        assert_eq!(west.next_job().await, "second");
         assert!(notes.iter().any(|note| note.contains("held back") && note.contains("results/0")), "{notes:?}");
     });
 }
@@ -101,7 +96,7 @@ fn offset_waits_for_the_transactions_that_were_open_when_it_was_read() {
         transaction.write_records().await.unwrap();
         east.commit(1).await;
         sleep(COPY_TIME).await;
-        assert_eq!(west.committed().await, None);
+        assert_eq!(west.committed().await, Some(0));
 
         transaction.commit().await.unwrap();
         sleep(COPY_TIME).await;
@@ -162,5 +157,147 @@ fn group_that_has_committed_on_the_standby_follows_the_next_commit_at_the_source
             sleep(COPY_TIME).await;
         }
         assert_eq!(west.committed().await, Some(2));
+    });
+}
+
+#[test]
+fn failover_names_the_committed_transactions_that_may_lack_records() {
+    on_pair(async |east, west| {
+        let commit = async || {
+            let mut transaction = east.client.transaction();
+            for topic in [ORDERS, RESULTS] {
+                transaction.send(Record::new(topic, "value")).await.unwrap();
+            }
+            transaction.commit().await.unwrap();
+        };
+        commit().await;
+        west.wait_until_copied().await;
+
+        west.set_throttled(true).await;
+        east.write_backlog(&RESULTS).await;
+        commit().await;
+        commit().await;
+        sleep(COPY_TIME * 4).await;
+        assert_eq!(west.values(&ORDERS).await.len(), 3);
+
+        east.stop();
+        let notes = west.promote(PromotionMode::Forced).await.notes;
+        let places = notes.iter().filter_map(|note| note.split_once("may lack records in other partitions: "));
+        let offsets = places.flat_map(|(_, places)| places.split(' ').filter_map(|word| word.parse::<u64>().ok()));
+        let offsets = Vec::from_iter(offsets);
+        assert!(offsets.contains(&3) && offsets.contains(&5) && !offsets.contains(&1), "{notes:?}");
+        assert!(notes.iter().any(|note| note.ends_with("oldest first: results/0, orders/0")), "{notes:?}");
+    });
+}
+
+#[test]
+fn plan_gives_the_age_of_the_copy_after_a_restart_during_the_disaster() {
+    on_pair(async |east, west| {
+        east.stop();
+        sleep(COPY_TIME * 3).await;
+        west.stop();
+        west.start().await;
+        sleep(COPY_TIME).await;
+
+        let dry_run = construct!(Promotion { dry_run: true, ..Promotion::new(PromotionMode::Forced) });
+        let notes = west.admin.promote_mirror(MIRROR, dry_run).await.unwrap().notes;
+        let age = notes[0].split_once("in the last ").and_then(|(_, rest)| rest.split(' ').next()?.parse::<f64>().ok());
+        assert!(age.is_some_and(|seconds| (40.0..60.0).contains(&seconds)), "{notes:?}");
+    });
+}
+
+#[test]
+fn group_and_queue_whose_first_positions_are_held_back_begin_at_the_log_start() {
+    for has_trial_read in [false, true] {
+        on_pair(async |east, west| {
+            let _transaction = east.begin(&RESULTS).await;
+            east.admin.ensure_queue(NewQueue::new(BILLING, [ORDERS]).start(Position::Latest)).await.unwrap();
+            east.write(&ORDERS, &["first", "second", "third"]).await;
+            east.commit(1).await;
+            sleep(COPY_TIME).await;
+            if has_trial_read {
+                west.commit(3).await;
+            }
+
+            east.stop();
+            west.promote(PromotionMode::Forced).await;
+            assert_eq!((west.committed().await, &*west.next_job().await), (Some(0), "first"));
+        });
+    }
+}
+
+#[test]
+fn promotion_undoes_a_trial_read_in_a_topic_where_the_group_has_no_offset_at_the_source() {
+    on_pair(async |east, west| {
+        east.write(&RESULTS, &["first", "second"]).await;
+        east.commit(0).await;
+        west.wait_until_copied().await;
+        west.admin.reset_group(&AUDIT, &[RESULTS], Position::Offset(2)).await.unwrap();
+        west.switch_over().await;
+        assert_eq!(west.admin.committed(&AUDIT, &RESULTS).await.unwrap()[&0], 0);
+    });
+}
+
+#[test]
+fn held_back_offset_rises_with_the_log_start() {
+    on_pair(async |east, west| {
+        east.admin.alter_topic(&ORDERS, vec![("retention.ms".into(), Some("60000".into()))], 0).await.unwrap();
+        east.write(&ORDERS, &["first", "second"]).await;
+        east.commit(1).await;
+        west.wait_until_copied().await;
+
+        east.admin.delete_topic(&RESULTS).await.unwrap();
+        east.admin.create_topic(NewTopic::new(RESULTS).partitions(1)).await.unwrap();
+        east.commit(2).await;
+        sleep(Duration::from_secs(200)).await;
+        east.stop();
+        west.promote(PromotionMode::Forced).await;
+        assert_eq!(west.committed().await, Some(2));
+    });
+}
+
+#[test]
+fn records_before_a_loss_stay_until_their_results_are_copied() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["first"]).await;
+        west.wait_until_copied().await;
+        west.pause().await;
+        east.write(&ORDERS, &["lost", "third"]).await;
+        let transaction = east.begin(&RESULTS).await;
+        east.admin.delete_records(&ORDERS, 0, 2).await.unwrap();
+
+        west.admin.resume_mirror(MIRROR).await.unwrap();
+        sleep(COPY_TIME).await;
+        assert_eq!(west.values(&ORDERS).await, ["first", "third"]);
+        assert!(status(&west.admin).await.unwrap().all_problems().concat().contains("offsets 1 to 1"));
+
+        transaction.commit().await.unwrap();
+        sleep(COPY_TIME).await;
+        assert_eq!(west.values(&ORDERS).await, ["third"]);
+    });
+}
+
+#[test]
+fn steady_creation_of_topics_holds_back_neither_progress_nor_a_switchover() {
+    on_pair(async |east, west| {
+        let create = async {
+            for number in 0..120 {
+                let name: TopicName = format!("new-{number}").parse().unwrap();
+                let _ = east.admin.create_topic(NewTopic::new(name).partitions(1)).await;
+                sleep(Duration::from_millis(400)).await;
+            }
+        };
+        let check = async {
+            east.write(&ORDERS, &["first"]).await;
+            east.commit(1).await;
+            sleep(COPY_TIME * 2).await;
+            assert_eq!(west.committed().await, Some(1));
+            timeout(COPY_TIME * 2, west.switch_over()).await.unwrap();
+        };
+        futures_util::future::join(create, check).await;
+
+        // Every topic that the former primary has accepted has moved.
+        let count = async |site: &Site| site.admin.topics().await.unwrap().len();
+        assert_eq!(count(east).await, count(west).await);
     });
 }

@@ -2,8 +2,8 @@
 
 use super::{pair::*, *};
 use highwater::{
-    NewTopic, Record,
-    client::{MirrorState, PromotionMode},
+    NewQueue, NewTopic, NodeId, Record,
+    client::{MirrorState, Promotion, PromotionMode},
 };
 
 async fn wait_for_side_topic(site: &Site) {
@@ -11,7 +11,7 @@ async fn wait_for_side_topic(site: &Site) {
 }
 
 #[test]
-fn former_primary_keeps_the_shared_history_and_its_offsets_through_a_second_failover() {
+fn former_primary_keeps_the_shared_history_through_a_second_failover() {
     on_pair(async |east, west| {
         east.write_backlog(&ORDERS).await;
         east.commit(7).await;
@@ -30,7 +30,7 @@ fn former_primary_keeps_the_shared_history_and_its_offsets_through_a_second_fail
 
         let records = read(&east.client, &ORDERS).await.unwrap();
         assert_eq!(Vec::from_iter(records.iter().map(|record| record.1)), Vec::from_iter(0..=BACKLOG_RECORDS as u64));
-        assert_eq!(east.committed().await, Some(7));
+        assert!(east.committed().await.is_some_and(|offset| offset <= 7));
         sleep(Duration::from_secs(5)).await;
         assert_eq!(east.values(&SIDE_TOPIC).await, ["unmirrored"]);
     });
@@ -129,5 +129,142 @@ fn clusters_that_fail_over_twice_find_the_records_that_differ() {
 
         assert_eq!(west.values(&ORDERS).await, ["shared", "east 1", "east 2"]);
         assert_eq!(west.values(&SIDE_TOPIC).await, ["west"]);
+    });
+}
+
+#[test]
+fn work_whose_results_are_set_aside_is_repeated_after_a_second_promotion() {
+    for mode in [PromotionMode::Forced, PromotionMode::Switchover] {
+        on_pair(async |east, west| {
+            east.admin.ensure_queue(NewQueue::new(BILLING, [ORDERS])).await.unwrap();
+            east.write(&ORDERS, &["first", "second"]).await;
+            west.wait_until_copied().await;
+            west.pause().await;
+            assert_eq!(east.next_job().await, "first");
+            east.commit(1).await;
+            east.write(&RESULTS, &["unmirrored"]).await;
+            east.stop();
+            west.promote(PromotionMode::Forced).await;
+
+            let transaction = west.begin(&RESULTS).await;
+            east.start().await;
+            sleep(Duration::from_secs(20)).await;
+            match mode {
+                PromotionMode::Forced => west.stop(),
+                _ => drop(transaction.commit().await.unwrap()),
+            }
+            east.promote(mode).await;
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!((east.committed().await, &*east.next_job().await), (Some(0), "first"), "{mode:?}");
+        });
+    }
+}
+
+#[test]
+fn former_primary_that_has_deleted_shared_records_is_reported_until_it_has_them_again() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["first", "second"]).await;
+        west.wait_until_copied().await;
+        west.pause().await;
+        east.admin.delete_records(&ORDERS, 0, 1).await.unwrap();
+        west.promote(PromotionMode::Forced).await;
+
+        sleep(Duration::from_secs(120)).await;
+        let plan = east.admin.promote_mirror(MIRROR, Promotion::new(PromotionMode::Switchover)).await.unwrap();
+        assert!(plan.blockers.concat().contains("deleted the offsets 0 to 0"), "{plan:?}");
+        east.admin.resync_mirror(MIRROR, &[ORDERS]).await.unwrap();
+        east.wait_until_copied().await;
+        east.switch_over().await;
+        assert_eq!(east.values(&ORDERS).await, ["first", "second"]);
+    });
+}
+
+#[test]
+fn former_primary_that_returns_from_a_disk_snapshot_sets_its_other_records_aside() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["first"]).await;
+        sleep(Duration::from_secs(2)).await;
+        let snapshot = east.cluster.disk(NodeId(1)).snapshot();
+        east.write(&ORDERS, &["second", "third"]).await;
+        west.wait_until_copied().await;
+        east.stop();
+        west.promote(PromotionMode::Forced).await;
+
+        west.stop();
+        east.cluster.restore_disk(NodeId(1), &snapshot);
+        east.start().await;
+        east.cluster.client().await.publish(Record::new(ORDERS, "stray")).await.unwrap();
+        west.start().await;
+        east.wait_for_state(MirrorState::Mirroring).await;
+        east.wait_until_copied().await;
+        assert_eq!(east.values(&ORDERS).await, ["first", "second", "third"]);
+        assert!(east.values(&SIDE_TOPIC).await.contains(&"stray".into()));
+    });
+}
+
+#[test]
+fn compacted_topic_keeps_its_shared_history_while_the_new_primary_has_all_tombstones() {
+    on_pair(async |east, west| {
+        let settings = [("cleanup.policy", "compact"), ("max.compaction.lag.ms", "1000")];
+        let table = TopicName::from_static("table");
+        let topic = settings
+            .iter()
+            .fold(NewTopic::new(table.clone()).partitions(1), |topic, (name, value)| topic.setting(*name, *value));
+        east.admin.create_topic(topic).await.unwrap();
+        let put = async |site: &Site, key: &str, value: &str| {
+            site.client.publish(Record::new(table.clone(), value.to_owned()).key(key.to_owned())).await.unwrap();
+        };
+        put(east, "a", "shared").await;
+        west.wait_until_copied().await;
+        west.pause().await;
+        put(east, "b", "unmirrored").await;
+        east.stop();
+        west.promote(PromotionMode::Forced).await;
+        put(west, "c", "old").await;
+        put(west, "c", "new").await;
+        wait_for("compaction", async || (west.values(&table).await.len() == 2).then_some(())).await.unwrap();
+
+        east.start().await;
+        east.wait_for_state(MirrorState::Mirroring).await;
+        east.wait_until_copied().await;
+        assert_eq!(east.values(&table).await, ["shared", "new"]);
+        assert_eq!(east.values(&"table.unmirrored".parse().unwrap()).await, ["unmirrored"]);
+    });
+}
+
+#[test]
+fn offsets_of_groups_move_from_the_side_topic_to_its_successor() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["first", "second"]).await;
+        east.commit(1).await;
+        west.wait_until_copied().await;
+        west.pause().await;
+        east.write(&ORDERS, &["unmirrored"]).await;
+        west.promote(PromotionMode::Forced).await;
+        wait_for_side_topic(east).await;
+        east.wait_until_copied().await;
+        assert!(east.admin.committed(&AUDIT, &SIDE_TOPIC).await.unwrap().is_empty());
+        assert_eq!(east.committed().await, Some(1));
+    });
+}
+
+#[test]
+fn primary_that_is_promoted_by_force_does_not_yield_to_a_stale_cluster() {
+    on_pair(async |east, west| {
+        west.switch_over().await;
+        east.wait_until_copied().await;
+        west.stop();
+        east.promote(PromotionMode::Forced).await;
+        east.stop();
+
+        west.start().await;
+        west.promote(PromotionMode::Forced).await;
+        west.write(&ORDERS, &["live"]).await;
+        east.start().await;
+        wait_for_status(&west.admin, |status| status.all_problems().concat().contains("both clusters")).await.unwrap();
+        west.promote(PromotionMode::Forced).await;
+        east.wait_for_state(MirrorState::Mirroring).await;
+        east.wait_until_copied().await;
+        assert_eq!(east.values(&ORDERS).await, ["live"]);
     });
 }

@@ -2,7 +2,7 @@
 
 use super::{pair::*, *};
 use highwater::{
-    NewQueue, Record,
+    NewQueue, NewTopic, Record,
     client::{MirrorState, Promotion, PromotionMode},
 };
 use tokio::time::Instant;
@@ -30,12 +30,73 @@ fn switchover_that_waits_too_long_shows_on_both_clusters_and_is_cancelled() {
             let problems = site.admin.cluster_health().await.unwrap().mirror_problems;
             assert!(problems.iter().any(|problem| problem.contains("switchover")), "{problems:?}");
         }
+        timeout(Duration::from_secs(2), east.write(&ORDERS, &["meanwhile"])).await.unwrap();
 
         let status = west.wait_for_state(MirrorState::Mirroring).await;
         assert!(status.notes.iter().any(|note| note.contains("cancelled") && note.contains("orders")), "{status:?}");
         east.write(&RESULTS, &["later"]).await;
         west.wait_until_copied().await;
         assert_eq!(west.values(&RESULTS).await, ["later"]);
+        assert_eq!(east.next_job().await, "meanwhile");
+    });
+}
+
+#[test]
+fn worker_writes_its_result_during_a_switchover_and_gets_no_further_job() {
+    on_pair(async |east, west| {
+        east.admin.ensure_queue(NewQueue::new(BILLING, [ORDERS])).await.unwrap();
+        east.write(&ORDERS, &["first", "second"]).await;
+        let mut jobs = east.client.worker(BILLING).topics([ORDERS]).concurrency(1).jobs().await.unwrap();
+        let job = jobs.next().await.unwrap().unwrap();
+        west.wait_until_copied().await;
+
+        west.promote(PromotionMode::Switchover).await;
+        sleep(Duration::from_secs(5)).await;
+        timeout(Duration::from_secs(2), east.write(&RESULTS, &["result"])).await.unwrap();
+        job.done().await.unwrap();
+        let second = timeout(Duration::from_secs(1), jobs.next()).await;
+        assert!(!matches!(second, Ok(Some(Ok(_)))));
+
+        west.wait_for_state(MirrorState::Reversed).await;
+        assert_eq!((west.values(&RESULTS).await, &*west.next_job().await), (vec!["result".into()], "second"));
+    });
+}
+
+#[test]
+fn draining_source_creates_no_selected_topic() {
+    on_pair(async |east, west| {
+        let transaction = east.begin(&RESULTS).await;
+        west.wait_until_copied().await;
+        let plan = west.promote(PromotionMode::Switchover).await;
+        east.wait_for_state(MirrorState::Draining).await;
+
+        let created = east.admin.create_topic(NewTopic::new(TopicName::from_static("new"))).await;
+        assert!(created.unwrap_err().to_string().contains("switching over"));
+        assert!(
+            plan.notes.iter().any(|note| note.contains("open transactions") && note.ends_with("results")),
+            "{plan:?}"
+        );
+        transaction.commit().await.unwrap();
+        west.wait_for_state(MirrorState::Reversed).await;
+    });
+}
+
+#[test]
+fn second_standby_does_not_end_the_switchover_of_the_first() {
+    on_pair(async |east, west| {
+        let north = Site::new(west.cluster.start_second_cluster().await).await;
+        north.mirror(east).await;
+        // This raises the number that its own switchover would have above the other's.
+        for _ in 0..10 {
+            north.pause().await;
+            north.admin.resume_mirror(MIRROR).await.unwrap();
+        }
+
+        let transaction = east.begin(&RESULTS).await;
+        west.promote(PromotionMode::Switchover).await;
+        sleep(Duration::from_secs(15)).await;
+        transaction.commit().await.unwrap();
+        west.wait_for_state(MirrorState::Reversed).await;
     });
 }
 

@@ -214,7 +214,7 @@ fn unfinished_topics(service: &Service, source: u64, saved: &ClusterState) -> Re
 }
 
 /// Names the first items; `None` if there are none.
-fn list(items: impl IntoIterator<Item = impl ToString>) -> Option<String> {
+pub(super) fn list(items: impl IntoIterator<Item = impl ToString>) -> Option<String> {
     let mut items = items.into_iter();
     let mut names: Vec<_> = items.by_ref().take(NAMED_MAX).map(|item| item.to_string()).collect();
     names.extend(Some(items.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));
@@ -293,9 +293,9 @@ impl Restore<'_> {
         let reduced = saved.topics.iter().filter(|topic| topic.replication_factor > nodes);
         self.note("these topics have fewer replicas than before, for lack of nodes", reduced.map(|topic| &topic.name));
 
-        let ends = self.restore_partitions(&saved.topics).await?;
-        self.restore_queues(&topics, &ends).await?;
-        self.restore_groups(&ends).await?;
+        let logs = self.restore_partitions(&saved.topics).await?;
+        self.restore_queues(&topics, &logs).await?;
+        self.restore_groups(&logs).await?;
         // Once a topic is finished, the cluster may have been in use.
         if topics.len() == saved.topics.len() && self.original.is_none() {
             self.restore_access(saved).await?;

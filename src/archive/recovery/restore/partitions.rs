@@ -31,8 +31,8 @@ const TAIL_BYTES_MAX: u64 = 128 << 20;
 /// The objects in one command.
 const OBJECTS_PER_STEP: usize = 4_096;
 
-/// The end of each partition's log.
-pub(super) type Ends = BTreeMap<TopicPartition, u64>;
+/// The offsets of each partition's log.
+pub(super) type Logs = BTreeMap<TopicPartition, std::ops::Range<u64>>;
 
 /// A partition of this cluster, and what the bucket has for it.
 struct Plan<'a> {
@@ -42,11 +42,11 @@ struct Plan<'a> {
 }
 
 impl Restore<'_> {
-    pub(super) async fn restore_partitions(&self, topics: &[TopicState]) -> Result<Ends, Refused> {
+    pub(super) async fn restore_partitions(&self, topics: &[TopicState]) -> Result<Logs, Refused> {
         let bucket = self.service.bucket();
         let plans = retry(async || self.plan(topics).await).await?;
         let packs = retry(async || Packs::list(bucket, plans.iter().map(|plan| plan.saved.cluster)).await).await?;
-        let (mut ends, mut unreadable, mut incomplete) = (Ends::new(), BTreeSet::new(), Vec::new());
+        let (mut logs, mut unreadable, mut incomplete) = (Logs::new(), BTreeSet::new(), Vec::new());
         let mut gaps = Vec::new();
         let mut rest = &plans[..];
         while !rest.is_empty() {
@@ -84,7 +84,7 @@ impl Restore<'_> {
             for (plan, point) in plans.iter().zip(points) {
                 let is_incomplete = point.end < plan.saved.tail.end + point.aborted_transactions;
                 incomplete.extend(is_incomplete.then(|| format!("{}/{}", point.topic, point.partition)));
-                ends.insert(plan.target, point.end);
+                logs.insert(plan.target, point.log_start.min(point.end)..point.end);
                 self.report.borrow_mut().partitions.push(point);
             }
         }
@@ -97,7 +97,7 @@ impl Restore<'_> {
             gaps,
         );
         self.note("these partitions end earlier than their last manifest says, because packs are lost", incomplete);
-        Ok(ends)
+        Ok(logs)
     }
 
     /// Compares the manifests with the stored objects. The plans have the order of the packs.

@@ -1,7 +1,7 @@
 //! Restores the positions of work queues and consumer groups. None is beyond the restored records, so that the records
-//! which get those offsets next are not skipped.
+//! which get those offsets next are not skipped. None is below them, from where a consumer might continue at the end.
 
-use super::{CONCURRENT_REQUESTS_MAX, Restore, partitions::Ends, retry};
+use super::{CONCURRENT_REQUESTS_MAX, Restore, partitions::Logs, retry};
 use crate::format::manifest::{Key, SavedQueues};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::{partition::machine::archive::ArchiveStep, peer::archive::send_restore_step};
@@ -11,12 +11,18 @@ use highwater_protocol::{
     copy::{Copier, RestoreSettings},
     types::{GroupName, QueueConfig, TopicPartition, settings::TopicSettings as _},
 };
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+const OVERTAKEN: &str =
+    "continue at the log start; the records before it were deleted, and their results may be missing";
 
 impl Restore<'_> {
-    pub(super) async fn restore_queues(&self, topics: &[&TopicState], ends: &Ends) -> Result<(), Refused> {
+    pub(super) async fn restore_queues(&self, topics: &[&TopicState], logs: &Logs) -> Result<(), Refused> {
         let mut imports = Vec::new();
-        let mut rewound = BTreeSet::new();
+        let (mut rewound, mut overtaken) = (BTreeSet::new(), BTreeSet::new());
         for topic in topics {
             let queues: Vec<(GroupName, QueueConfig)> = topic.settings.queues().collect();
             if queues.is_empty() {
@@ -30,12 +36,15 @@ impl Restore<'_> {
             let new_id = |group| Some(metadata.topic(topic.id)?.settings.queue(group)?.id);
             for partition in (0..topic.partitions).map(|partition| TopicPartition { topic: topic.id, partition }) {
                 let saved: SavedQueues = self.catalog.get(Key::Queues(self.origin(partition)))?.unwrap_or_default();
-                let end = ends.get(&partition).copied().unwrap_or(0);
+                let Range { start: log_start, end } = logs.get(&partition).cloned().unwrap_or_default();
                 let mut cursors = Vec::new();
                 for (group, config) in queues.iter().filter(|_| end > 0) {
                     let cursor = saved.cursor_at(config.spec.id, end);
                     if cursor.is_none() || saved.end > end {
                         rewound.insert(format!("{group} on {}", topic.name));
+                    }
+                    if topic.is_tiered && cursor.as_ref().is_some_and(|cursor| cursor.start() < log_start) {
+                        overtaken.insert(format!("{group} on {}", topic.name));
                     }
                     cursors.extend(new_id(group).zip(cursor));
                 }
@@ -43,6 +52,7 @@ impl Restore<'_> {
             }
         }
         self.note("these queues have no recent position, and may deliver many settled records again", rewound);
+        self.note(&format!("these queues {OVERTAKEN}"), overtaken);
 
         let restore = async |(partition, import): &(TopicPartition, ArchiveStep)| {
             // The import is rejected until the partition has learnt of its queues.
@@ -59,11 +69,27 @@ impl Restore<'_> {
         stream::iter(&imports).map(restore).buffer_unordered(CONCURRENT_REQUESTS_MAX).try_collect().await
     }
 
-    pub(super) async fn restore_groups(&self, ends: &Ends) -> Result<(), Refused> {
-        let mut groups: Vec<GroupState> = Vec::new();
-        for key in self.catalog.newest.keys().filter(|key| matches!(key, Key::Offsets(_))) {
-            groups.extend(self.catalog.get::<Vec<GroupState>>(*key)?.into_iter().flatten());
+    /// Returns the consumer groups. They have the offset 0 where their first one was not saved.
+    fn saved_groups(&self) -> Result<Vec<GroupState>, Refused> {
+        let mut groups = BTreeMap::<GroupName, GroupState>::new();
+        // The keys of offsets come first.
+        for key in self.catalog.newest.keys().filter(|key| matches!(key, Key::Offsets(_) | Key::Readers(_))) {
+            for group in self.catalog.get::<Vec<GroupState>>(*key)?.into_iter().flatten() {
+                let Some(saved) = groups.get_mut(&group.name) else {
+                    groups.insert(group.name.clone(), group);
+                    continue;
+                };
+                let known = BTreeSet::from_iter(saved.offsets.iter().map(|commit| (commit.topic, commit.partition)));
+                saved
+                    .offsets
+                    .extend(group.offsets.into_iter().filter(|new| !known.contains(&(new.topic, new.partition))));
+            }
         }
+        Ok(groups.into_values().collect())
+    }
+
+    pub(super) async fn restore_groups(&self, logs: &Logs) -> Result<(), Refused> {
+        let mut groups = self.saved_groups()?;
         if let Some((original, copy)) = self.original.zip(self.unfinished.first()) {
             for GroupState { offsets, .. } in &mut groups {
                 offsets.retain(|commit| commit.topic == original);
@@ -71,16 +97,22 @@ impl Restore<'_> {
             }
             groups.retain(|group| !group.offsets.is_empty());
         }
-        for GroupState { offsets, config, .. } in &mut groups {
+        let mut overtaken = BTreeSet::new();
+        for GroupState { name, offsets, config, .. } in &mut groups {
             offsets.retain_mut(|commit| {
-                let end = ends.get(&TopicPartition { topic: commit.topic, partition: commit.partition });
-                end.map(|end| commit.offset = commit.offset.min(*end)).is_some()
+                let Some(log) = logs.get(&TopicPartition { topic: commit.topic, partition: commit.partition }) else {
+                    return false;
+                };
+                overtaken.extend((1..log.start).contains(&commit.offset).then(|| name.clone()));
+                commit.offset = commit.offset.clamp(log.start, log.end);
+                true
             });
             self.report.borrow_mut().groups += u64::from(!offsets.is_empty());
             offsets.retain(|commit| self.unfinished.contains(&commit.topic));
             // They come with the cluster's state.
             config.iter_mut().for_each(|config| config.is_kafka_withheld = true);
         }
+        self.note(&format!("these groups {OVERTAKEN}"), overtaken);
 
         let client = (self.service.connect)();
         let admin = client.admin();

@@ -20,6 +20,7 @@ impl CoordinatorMachine {
         let group = self.groups.get_mut(&name).expect("the consumer group was found or created above");
         for (index, offset) in (0u32..).zip(offsets) {
             let progress = group.progress.entry(offset.partition).or_default();
+            let version = if mode == OffsetCopyMode::LowerBound { progress.copied_version } else { version };
             if progress.copied_version > version {
                 continue;
             }
@@ -48,6 +49,14 @@ impl PartitionProgress {
                 let previous = self.at_source.replace(Box::new(OffsetAndMetadata { offset, leader_epoch, metadata }));
                 let has_moved = previous.map_or(takes_over, |previous| previous.offset != offset);
                 (own.is_none() || has_moved).then_some(copy)
+            }
+            OffsetCopyMode::LowerBound => {
+                let is_lower = |known: &OffsetAndMetadata| known.offset < copy.offset;
+                if self.at_source.as_deref().map_or(self.copied_version == 0 && !takes_over, is_lower) {
+                    let bound = OffsetAndMetadata { offset: copy.offset, leader_epoch: 0, metadata: String::new() };
+                    self.at_source = Some(Box::new(bound));
+                }
+                (own.is_none() && self.committed.as_ref().is_none_or(is_lower)).then_some(copy)
             }
             OffsetCopyMode::Promote => {
                 let OffsetAndMetadata { offset, leader_epoch, metadata } = *self.at_source.take()?;

@@ -375,6 +375,14 @@ impl Metadata {
         self.topic(partition.topic)?.partitions.get(usize::try_from(partition.partition).ok()?).copied()
     }
 
+    /// Returns the partition that a Raft group replicates.
+    pub fn partition_of(&self, group: GroupId) -> Option<TopicPartition> {
+        match self.groups.get(&group)?.purpose {
+            GroupPurpose::Partition(partition) => Some(partition),
+            GroupPurpose::Controller | GroupPurpose::Coordinator => None,
+        }
+    }
+
     /// Returns a partition's placement.
     pub fn placement_of(&self, partition: TopicPartition) -> Option<&Placement> {
         self.groups.get(&self.group_of(partition)?)

@@ -60,6 +60,16 @@ pub struct Link {
     /// Whether this cluster was the primary once, so that clients may still take it for that.
     #[serde(rename = "p", skip_serializing_if = "Not::not")]
     pub was_primary: bool,
+    /// A time by which the topics have all that the source had, in milliseconds since 1970; 0 if none is known. It is
+    /// stored only while the copy falls behind.
+    #[serde(rename = "o", skip_serializing_if = "is_zero")]
+    pub copied_ms: u64,
+    /// The id of the other cluster; 0 if it is unknown, or Kafka.
+    #[serde(rename = "i", skip_serializing_if = "is_zero")]
+    pub peer_id: u64,
+    /// While the link is draining, whether it has only stopped leasing jobs so far.
+    #[serde(rename = "w", skip_serializing_if = "Not::not")]
+    pub keeps_writers: bool,
 }
 
 /// The state of a link; see [`MirrorState`].
@@ -194,16 +204,31 @@ impl Mirrors {
     pub fn role_of(&self, topic: TopicId) -> MirrorRole {
         match self.state_of(topic) {
             Some(_) if self.topics[&topic].history.is_some() => MirrorRole::Mirror,
-            Some(MirrorState::Draining) => MirrorRole::Draining,
+            Some(MirrorState::Draining) if !self.pauses_leases(topic) => MirrorRole::Draining,
             Some(state) if state.is_mirror() => MirrorRole::Mirror,
             _ => MirrorRole::Primary,
         }
     }
 
-    /// Returns the link because of which a former primary must not create a topic of this name.
+    /// Whether a topic takes writes, but leases no further jobs: the first step of the other cluster's switchover.
+    pub fn pauses_leases(&self, topic: TopicId) -> bool {
+        self.find(topic).is_some_and(|(linked, link)| linked.detached.is_none() && link.keeps_writers)
+    }
+
+    /// Whether a link has set aside records that the other cluster lacks.
+    pub fn has_side_topics(&self, link: &str) -> bool {
+        self.topics_of(link).any(|(_, linked)| matches!(linked.detached, Some(Detached::SetAside(_))))
+    }
+
+    /// Returns the link because of which a former primary, or one that is draining, must not create a topic of this name.
     pub fn reserving_link(&self, topic: &TopicName) -> Option<&str> {
         let reserves = |link: &Link| {
-            link.was_primary && MirrorState::from(link.state).is_mirror() && link.config.selects(topic.as_str())
+            let has_stopped_writers = match link.state {
+                // The id is stored from feature level 5 on.
+                LinkState::Draining(_) => link.peer_id != 0 && !link.keeps_writers,
+                state => link.was_primary && MirrorState::from(state).is_mirror(),
+            };
+            has_stopped_writers && link.config.selects(topic.as_str())
         };
         self.links.iter().find(|(_, link)| !topic.is_reserved() && reserves(link)).map(|(name, _)| name.as_str())
     }

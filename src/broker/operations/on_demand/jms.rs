@@ -113,6 +113,11 @@ impl Broker {
         })
     }
 
+    /// Fails if a destination is a read-only copy, so that a sender on the wrong cluster adds no work queue to it.
+    pub fn check_destination_is_writable(&self, address: &JmsAddress) -> Result<(), Refused> {
+        self.topic_id(address.topic.as_str()).map_or(Ok(()), |id| self.check_not_mirrored(id))
+    }
+
     /// Makes a destination ready for use. Creating its topic requires `Create`, and that the node's config allows it.
     /// Adding its work queue requires `Write` on the topic, or `Read` on the topic and the queue.
     pub async fn ensure_destination(&self, address: &JmsAddress) -> Result<(), Refused> {

@@ -25,6 +25,7 @@ use highwater_protocol::{
 };
 use highwater_raft::machine::{Command, EntryContext};
 use serde::{Deserialize, Serialize};
+use std::ops::Not;
 
 /// Number that identifies the command of a mirror in the log.
 pub const MIRROR: u8 = 41;
@@ -73,6 +74,12 @@ pub enum MirrorStep {
         /// In a promotion, whether the source's queues may have changed since their state was copied.
         #[serde(rename = "f", default)]
         is_forced: bool,
+        /// Whether a primary becomes a mirror without a switchover. It needs feature level 5.
+        #[serde(rename = "d", default, skip_serializing_if = "Not::not")]
+        is_deposed: bool,
+        /// Whether a primary leases no further jobs. It needs feature level 5.
+        #[serde(rename = "l", default, skip_serializing_if = "Not::not")]
+        pauses_leases: bool,
     },
     /// Continues at the source's log start, if the log ends at `from`. If that is further on, all records are removed.
     #[serde(rename = "s")]
@@ -99,9 +106,17 @@ pub enum MirrorStep {
     /// Says when the source appended the newest records. It needs feature level 5, as do batches with gaps.
     #[serde(rename = "a")]
     AppendTimes(AppendTimes),
+    /// Leaves a gap for records that the source has removed, and keeps those before it. It needs feature level 5.
+    #[serde(rename = "l")]
+    Lose(Gap),
 }
 
 impl MirrorStep {
+    /// Returns the step that sets nothing but the role.
+    pub fn set_role(role: MirrorRole, version: u64, is_forced: bool) -> Self {
+        Self::SetRole { role, version, is_forced, is_deposed: false, pauses_leases: false }
+    }
+
     /// Encodes the command for the log.
     pub fn command(&self) -> Command {
         Command { kind: MIRROR, body: encode(self) }
@@ -153,6 +168,15 @@ pub struct MirrorProgress {
     /// The newest losses, oldest first.
     #[serde(rename = "l")]
     pub losses: Vec<Loss>,
+    /// Whether the partition has become a mirror without a switchover.
+    #[serde(rename = "D", skip_serializing_if = "Not::not")]
+    pub was_deposed: bool,
+    /// Whether the queues of such a mirror still have their own state, and not the source's.
+    #[serde(rename = "Q", skip_serializing_if = "Not::not")]
+    pub has_own_queues: bool,
+    /// Whether the queues lease no further jobs, in the first step of a switchover.
+    #[serde(rename = "L", skip_serializing_if = "Not::not")]
+    pub pauses_leases: bool,
     #[serde(rename = "e")]
     source_epochs: EpochHistory,
     /// The end of the last gap.
@@ -178,6 +202,11 @@ impl MirrorProgress {
     fn edit(&mut self) -> &mut Self {
         self.revision = self.revision.saturating_add(1);
         self
+    }
+
+    fn record_loss(&mut self, loss: Loss) {
+        self.losses.drain(..self.losses.len().saturating_sub(LOSSES_MAX - 1));
+        self.losses.push(loss);
     }
 
     pub(super) fn trim(&mut self, log_start: u64, next_offset: u64) {
@@ -209,26 +238,36 @@ impl PartitionMachine {
         }
 
         match decode(body).map_err(|error| malformed(error.to_string()))? {
-            MirrorStep::SetRole { role, version, is_forced } => self.set_role(role, version, is_forced),
+            // A draining partition is sealed without a change of the metadata.
+            MirrorStep::SetRole { role, version, .. } if (version, role) <= (self.mirror.version, self.mirror.role) => {
+            }
+            MirrorStep::SetRole { role, version, is_forced, is_deposed, pauses_leases } => {
+                self.set_role(role, version, is_forced);
+                self.mirror.pauses_leases = pauses_leases;
+                self.mirror.was_deposed |= is_deposed;
+                self.mirror.has_own_queues |= is_deposed;
+            }
             _ if !is_copying => {}
             MirrorStep::Start { from, to } => self.start_mirror(at, from, to, effects)?,
             MirrorStep::Skip(gap) => self.skip_gap(gap),
+            MirrorStep::Lose(gap) => self.skip_lost(gap),
             MirrorStep::Synced => self.mirror.edit().synced_ms = self.timestamp_ms,
             MirrorStep::Diverge(Divergence { epoch, offset }) => {
                 let own_end = epoch.and_then(|epoch| self.mirror.source_epochs.end_of_epoch(epoch, self.next_offset));
                 self.mirror.edit().diverged_at = Some(own_end.map_or(self.next_offset, |(_, end)| end).min(offset));
             }
             MirrorStep::AppendTimes(times) => drop(self.import_append_times(&times)),
-            MirrorStep::Queues(cursors) => self.queues.import(cursors, self.log_position()).map_err(malformed)?,
+            MirrorStep::Queues(cursors) => {
+                self.queues.import(cursors, self.log_position()).map_err(malformed)?;
+                if self.mirror.has_own_queues {
+                    self.mirror.edit().has_own_queues = false;
+                }
+            }
         }
         Ok(Reply::Applied)
     }
 
     fn set_role(&mut self, role: MirrorRole, version: u64, is_forced: bool) {
-        // A draining partition is sealed without a change of the metadata.
-        if (version, role) <= (self.mirror.version, self.mirror.role) {
-            return;
-        }
         let was_mirror = self.mirror.role == MirrorRole::Mirror;
         if role == MirrorRole::Mirror && !was_mirror {
             let MirrorProgress { revision, promoted_at, .. } = self.mirror;
@@ -264,8 +303,7 @@ impl PartitionMachine {
         }
 
         if had_started || from > 0 {
-            mirror.losses.drain(..mirror.losses.len().saturating_sub(LOSSES_MAX - 1));
-            mirror.losses.push(Loss { from, to, at_ms: self.timestamp_ms });
+            mirror.record_loss(Loss { from, to, at_ms: self.timestamp_ms });
         }
         (mirror.jump_index, mirror.skipped_to) = (Some(at.index), to);
         // The markers of open transactions may be among the lost records.
@@ -295,6 +333,15 @@ impl PartitionMachine {
             self.mirror.edit().stale = Some(Loss { from, to, at_ms: timestamp_ms });
         }
         (self.next_offset, self.mirror.edit().skipped_to) = (to, to);
+    }
+
+    fn skip_lost(&mut self, gap: Gap) {
+        let end = self.next_offset;
+        self.skip_gap(gap);
+        if self.next_offset > end {
+            let from = self.mirror.losses.pop_if(|last| last.to == end).map_or(end, |last| last.from);
+            self.mirror.record_loss(Loss { from, to: self.next_offset, at_ms: self.timestamp_ms });
+        }
     }
 
     fn append_mirrored(

@@ -52,6 +52,8 @@ pub(crate) struct LeaderQueues {
     queues: BTreeMap<u64, Queue>,
     /// The queues to visit at the end of this turn.
     touched: BTreeSet<u64>,
+    /// Whether a mirror's switchover had paused the queues in the last turn.
+    was_switching_over: bool,
     /// The queues that have watches.
     watched: BTreeSet<u64>,
     deadlines: BTreeSet<(Instant, u64)>,
@@ -143,12 +145,16 @@ impl LeaderQueues {
         if status.ready {
             self.inherited_end.get_or_insert(end);
         }
+        let is_switching_over = machine.mirror().role == MirrorRole::Draining || machine.mirror().pauses_leases;
+        if std::mem::replace(&mut self.was_switching_over, is_switching_over) != is_switching_over {
+            self.touched.extend(self.queues.keys());
+        }
         let mut turn = Turn {
             term: self.term,
             end,
             last_stable: machine.last_stable(),
             inherited_end: self.inherited_end.unwrap_or(end),
-            is_handing_over: self.hand_over.is_some() || machine.mirror().role == MirrorRole::Draining,
+            is_handing_over: self.hand_over.is_some() || is_switching_over,
             now,
             now_ms: self.clock.advance(now, env.now_ms().max(machine.timestamp_ms())),
             outbox,

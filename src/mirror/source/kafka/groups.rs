@@ -7,14 +7,16 @@ use super::{
     versions::{OFFSET_FETCH_GROUPS_SINCE, OFFSET_FETCH_STABLE_SINCE},
 };
 use crate::{
-    error::{Error, Result, list, printable},
+    error::{Error, Result, list, list_all, printable},
     source::{Group, GroupOffset, Groups, Selection},
 };
 use futures_util::{StreamExt as _, stream};
 use highwater_protocol::{api::GroupState, clock, construct, types::kafka_group::parse_group_id};
 use kafka_wire::{
-    DescribeGroupsRequest, ListGroupsRequest, OffsetFetchRequest,
+    DescribeGroupsRequest, ListGroupsRequest, MetadataRequest, OffsetFetchRequest,
     list_groups_response::ListedGroup,
+    metadata_request::MetadataRequestTopic,
+    metadata_response::MetadataResponseTopic,
     offset_fetch_request::OffsetFetchRequestGroup,
     offset_fetch_response::{
         OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
@@ -24,14 +26,15 @@ use kafka_wire::{
 use kafka_wire_core::StrBytes;
 use std::{collections::BTreeSet, time::Duration};
 
-const GROUPS_PER_REQUEST_MAX: usize = 100;
+pub(super) const GROUPS_PER_REQUEST_MAX: usize = 100;
 const CONCURRENT_BROKERS_MAX: usize = 4;
 /// The most memory for the offsets of all groups, in bytes.
 const OFFSETS_BYTES_MAX: usize = 64 << 20;
 /// Interval at which the rights on groups are tested. Kafka logs each denial.
 const RIGHTS_INTERVAL: Duration = Duration::from_secs(60);
-/// A group that only a right on all groups lets a user describe.
-const UNUSED_GROUP: &str = "-highwater-mirror-rights-test";
+/// The leaders of its partitions are the coordinators.
+const OFFSETS_TOPIC: &str = "__consumer_offsets";
+const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 const GROUP_ID_NOT_FOUND: i16 = 69;
 
@@ -77,12 +80,14 @@ impl Kafka {
         if !denied.is_empty() {
             groups.notes.push(format!(
                 "the offsets of groups that the mirror's user may not describe are not copied: {}",
-                list(denied)
+                list_all(denied)
             ));
         }
+        let error = self.check_coordinators(selection, &mut groups.notes).await.err();
+        groups.error = groups.error.or(error);
         match self.hides_groups().await {
             Ok(true) => groups.notes.push(format!(
-                "the source hides the groups that the mirror's user may not describe, and their offsets are not \
+                "the source hides any groups that the mirror's user may not describe, and their offsets are not \
                  copied; grant Describe on the cluster to list them. Groups found for these topics: {}",
                 groups.groups.len()
             )),
@@ -92,16 +97,44 @@ impl Kafka {
         Ok(groups)
     }
 
-    /// Whether listings may lack groups. They are complete for a user who may describe the cluster, or all groups.
+    /// Fails if some groups have no coordinator, and so are in no listing. If that is hidden, notes the brokers that are down.
+    async fn check_coordinators(&self, selection: &Selection, notes: &mut Vec<String>) -> Result<()> {
+        if self.hides_coordinators_until.get() < Some(clock::now()) {
+            let offsets = self.describe([OFFSETS_TOPIC]).await?.pop().unwrap_or_default();
+            if offsets.partitions.iter().any(|partition| partition.leader_id < 0) {
+                return Err(Error::Unavailable("a group coordinator of the source is unavailable".into()));
+            }
+            if offsets.error_code != TOPIC_AUTHORIZATION_FAILED {
+                return Ok(());
+            }
+            self.hides_coordinators_until.set(Some(clock::now() + RIGHTS_INTERVAL));
+        }
+
+        let topics = self.describe(selection.topics.values().map(|name| name.as_str())).await?;
+        let replicas = topics.iter().flat_map(|topic| &topic.partitions).flat_map(|partition| &partition.replica_nodes);
+        let is_down = |id: &&i32| !self.brokers.borrow().contains_key(&id.cast_unsigned());
+        let down = list(BTreeSet::from_iter(replicas.filter(is_down)));
+        if !down.is_empty() {
+            notes.push(format!(
+                "groups whose offsets are only on these brokers, which are down, are not copied: {down}"
+            ));
+        }
+        Ok(())
+    }
+
+    async fn describe(&self, names: impl IntoIterator<Item = &str>) -> Result<Vec<MetadataResponseTopic>> {
+        let topics = names.into_iter().map(|name| construct!(MetadataRequestTopic { name: Some(name.into()) }));
+        let request = construct!(MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false });
+        Ok(self.call_any(&request).await?.topics)
+    }
+
+    /// Whether listings may lack groups. They are complete for a user who may describe the cluster.
     async fn hides_groups(&self) -> Result<bool> {
         if let Some((hides, _)) = self.hides_groups.get().filter(|(_, until)| clock::now() < *until) {
             return Ok(hides);
         }
 
-        // A broker checks the right before it checks whether it is the coordinator.
-        let response = self.call_any(&construct!(DescribeGroupsRequest { groups: vec![UNUSED_GROUP.into()] })).await?;
-        let is_denied = response.groups.iter().any(|group| group.error_code == GROUP_AUTHORIZATION_FAILED);
-        let hides = is_denied && !self.may_describe_cluster().await?;
+        let hides = !self.may_describe_cluster().await?;
         self.hides_groups.set(Some((hides, clock::now() + RIGHTS_INTERVAL)));
         Ok(hides)
     }
@@ -143,11 +176,23 @@ impl Reading<'_> {
         self.groups.share_groups.extend(shared.map(|group| printable(&group.group_id)));
 
         let version = self.kafka.required_version::<OffsetFetchRequest>(address).await?;
-        let groups_per_request = if version >= OFFSET_FETCH_GROUPS_SINCE { GROUPS_PER_REQUEST_MAX } else { 1 };
         // The groups whose state the listing lacks, with their positions in the result.
         let mut stateless = Vec::new();
-        for listed in listed.chunks(groups_per_request) {
-            for group in self.kafka.fetch_offsets(address, version, listed, self.require_stable).await? {
+        let mut rest = &listed[..];
+        while !rest.is_empty() {
+            let count_max = if version >= OFFSET_FETCH_GROUPS_SINCE { self.kafka.groups_per_request.get() } else { 1 };
+            let (listed, others) = rest.split_at(count_max.min(rest.len()));
+            let groups = match self.kafka.fetch_offsets(address, version, listed, self.require_stable).await {
+                // The response may be too large.
+                Err(error) if !error.is_transient() && listed.len() > 1 => {
+                    self.kafka.groups_per_request.set(listed.len().div_ceil(4));
+                    continue;
+                }
+                result => result?,
+            };
+
+            rest = others;
+            for group in groups {
                 let Some(listed) = listed.iter().find(|listed| listed.group_id == group.group_id) else { continue };
                 let Some(position) = self.add_group(&group, &listed.group_state) else { continue };
                 stateless.extend(listed.group_state.is_empty().then(|| (listed.group_id.clone(), position)));

@@ -55,6 +55,10 @@ pub(crate) struct Kafka {
     compared: RefCell<BTreeMap<TopicPartition, (Leader, Position)>>,
     /// Whether listings may lack groups, and the time until which that is taken to hold.
     hides_groups: Cell<Option<(bool, Instant)>>,
+    /// The time until which the topic of the groups' offsets is taken to be hidden.
+    hides_coordinators_until: Cell<Option<Instant>>,
+    /// The most groups in one request for offsets. It falls if their offsets do not fit into a response.
+    groups_per_request: Cell<usize>,
 }
 
 impl Kafka {
@@ -72,6 +76,8 @@ impl Kafka {
             limitations: RefCell::default(),
             compared: RefCell::default(),
             hides_groups: Cell::default(),
+            hides_coordinators_until: Cell::default(),
+            groups_per_request: Cell::new(groups::GROUPS_PER_REQUEST_MAX),
         }
     }
 

@@ -4,7 +4,7 @@
 
 use super::{Kafka, check};
 use crate::{
-    error::{Result, list},
+    error::{Result, list_all},
     source::{Security, denials::restricts},
 };
 use highwater_protocol::{
@@ -81,7 +81,7 @@ impl Kafka {
             security.notes.push(format!(
                 "these ACLs are not copied, because a deny ACL that restricts them has no equivalent here; add \
                  narrower ones with `highwater acl add`: {}",
-                list(withheld)
+                list_all(withheld)
             ));
         }
 
@@ -97,7 +97,7 @@ impl Kafka {
         ] {
             names.sort_unstable_by_key(|name| &***name);
             names.dedup();
-            security.notes.extend((!names.is_empty()).then(|| format!("{note}: {}", list(names))));
+            security.notes.extend((!names.is_empty()).then(|| format!("{note}: {}", list_all(names))));
         }
         Ok(security)
     }

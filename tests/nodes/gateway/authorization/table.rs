@@ -222,7 +222,8 @@ fn row(kind: Kind, scene: &Scene) -> Option<Row> {
         }
         K::DescribeMirrors => (api::DescribeMirrors {}.into(), &[(Describe, Cluster)]),
         K::ReadMirrorSource => {
-            let request = api::ReadMirrorSource { name: "dr".into(), security_version: Some(u64::MAX) };
+            let request =
+                api::ReadMirrorSource { name: "dr".into(), security_version: Some(u64::MAX), ..Default::default() };
             (request.into(), &[(Alter, Cluster)])
         }
         K::CompareMirror => {

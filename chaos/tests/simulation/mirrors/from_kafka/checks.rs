@@ -54,7 +54,7 @@ fn check_outlasts_an_election_but_reports_a_partition_that_stays_unavailable() {
 #[test]
 fn check_notes_hidden_groups_and_schemas_that_are_not_selected() {
     with_kafka(1, 1, async |it| {
-        let warnings = ["the source hides the groups", "_schemas, which the mirror does not select"];
+        let warnings = ["the source hides any groups", "_schemas, which the mirror does not select"];
         let notes = it.check().await.notes.join("\n");
         assert!(!warnings.iter().any(|warning| notes.contains(warning)), "{notes}");
 
@@ -132,5 +132,6 @@ fn allow_acl_is_removed_while_its_deny_acls_find_no_room() {
         it.kafka.state().denied_readers = vec!["User:intern"];
         assert_eq!(principals(&it.admin, "orders").await, ["User:intern"]);
         assert_contains(&it.problem().await, "ACLs");
+        assert_contains(&it.blockers().await, "the users and ACLs cannot be copied");
     });
 }

@@ -94,8 +94,9 @@ fn only_groups_of_mirrored_topics_can_stop_a_promotion() {
                 ("shipping", ("orders", UNSTABLE_OFFSET_COMMIT)),
             ]);
             it.create().await;
-            let error = it.admin.promote_mirror(MIRROR, Promotion::default()).await.unwrap_err();
-            assert_contains(&error.to_string(), "group shipping: a transaction is committing offsets");
+            let dry_run = construct!(Promotion { dry_run: true });
+            let plan = it.admin.promote_mirror(MIRROR, dry_run).await.unwrap();
+            assert_contains(&plan.blockers.concat(), "group shipping: a transaction is committing offsets");
 
             it.kafka.state().failing_groups.remove("shipping");
             let plan = it.admin.promote_mirror(MIRROR, Promotion::default()).await.unwrap();
@@ -125,5 +126,25 @@ fn fetches_wait_for_the_throttle_time_and_shrink_while_other_requests_continue()
         sleep(Duration::from_millis(1_500)).await;
         assert!(it.kafka.state().fetches.1 < fetches.1, "fetches have not shrunk");
         assert_eq!(it.offsets().await.len(), 6);
+    });
+}
+
+#[test]
+fn groups_without_a_coordinator_block_a_promotion() {
+    with_kafka(1, 1, async |it| {
+        it.create().await;
+        it.kafka.state().lacks_coordinator = true;
+        assert_contains(&it.blockers().await, "a group coordinator of the source is unavailable");
+    });
+}
+
+#[test]
+fn offsets_of_other_teams_that_exceed_a_response_are_read_in_smaller_requests() {
+    with_kafka(1, 1, async |it| {
+        it.kafka.log(0).append(3, "");
+        it.kafka.state().offsets.extend([("audit", 1), ("billing", 2)]);
+        it.kafka.state().groups_per_response_max = Some(1);
+        it.create().await;
+        it.wait_for_committed(2).await;
     });
 }

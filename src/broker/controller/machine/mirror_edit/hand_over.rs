@@ -25,8 +25,14 @@ impl ControllerMachine {
         link: Option<Link>,
         hand_over: HandOver,
     ) -> Result<Option<Link>, Rejection> {
-        let HandOver { config, epoch, attempt, topics, timeout_ms, is_final } = hand_over;
+        let HandOver { config, epoch, attempt, topics, timeout_ms, is_final, keeps_writers, cluster_id } = hand_over;
+        let has_timeouts = self.feature_level >= MIRROR_REJOIN_SINCE;
+        let peer_id = if has_timeouts { cluster_id } else { 0 };
+        let is_other_peer = link.as_ref().is_some_and(|link| link.peer_id != 0 && link.peer_id != peer_id);
         let has_same_state = match link.as_ref().map(|link| (link.state, link.epoch)) {
+            Some((LinkState::Draining(_), _)) if is_other_peer => {
+                return Err(rejected("the source is being switched over to a third cluster".into()));
+            }
             Some((LinkState::Draining(current), _)) if current > attempt => return Ok(None),
             Some((LinkState::Draining(current), _)) => current == attempt,
             Some((LinkState::Promoted { .. }, own_epoch)) if own_epoch <= epoch => false,
@@ -35,8 +41,7 @@ impl ControllerMachine {
         };
 
         let link = link.unwrap_or_default();
-        let has_timeouts = self.feature_level >= MIRROR_REJOIN_SINCE;
-        if has_timeouts && !has_same_state && (is_final || link.cancelled_attempt == attempt) {
+        if has_timeouts && !has_same_state && (is_final || (link.cancelled_attempt == attempt && !is_other_peer)) {
             return Err(rejected("the source has ended the switchover, and takes writes again".into()));
         }
 
@@ -54,9 +59,11 @@ impl ControllerMachine {
             true => link.timeout_ms,
             false => timeout_ms,
         };
-        if self.hand_over_topics(name, &topics) || !has_same_state {
-            let link = self.with_state(Link { config, epoch, ..link }, LinkState::Draining(attempt));
-            return Ok(Some(Link { timeout_ms, ..link }));
+        // Nor may it bring back the writers.
+        let keeps_writers = has_timeouts && keeps_writers && (!has_same_state || link.keeps_writers);
+        if self.hand_over_topics(name, &topics) || !has_same_state || keeps_writers != link.keeps_writers {
+            let link = self.with_state(Link { config, epoch, peer_id, ..link }, LinkState::Draining(attempt));
+            return Ok(Some(Link { timeout_ms, keeps_writers, ..link }));
         }
         Ok((timeout_ms != link.timeout_ms).then_some(Link { timeout_ms, ..link }))
     }
@@ -75,7 +82,7 @@ impl ControllerMachine {
         link: Option<Link>,
         hand_over: HandOver,
     ) -> Result<Option<Link>, Rejection> {
-        let HandOver { config, epoch, mut topics, .. } = hand_over;
+        let HandOver { config, epoch, mut topics, cluster_id, .. } = hand_over;
         let mut was_primary = link.as_ref().is_some_and(|link| link.was_primary);
         match link.as_ref().map(|link| (MirrorState::from(link.state), link.epoch)) {
             Some((state, own_epoch)) if state.is_mirror() && own_epoch >= epoch => return Ok(None),
@@ -96,13 +103,20 @@ impl ControllerMachine {
             }
         }
 
-        let link = Link { config, epoch, was_primary, ..link.unwrap_or_default() };
+        let peer_id = if self.feature_level >= MIRROR_REJOIN_SINCE { cluster_id } else { 0 };
+        let link = Link { config, epoch, was_primary, peer_id, ..link.unwrap_or_default() };
         Ok(Some(self.with_state(link, LinkState::Mirroring)))
     }
 
-    /// Fails if this cluster is a former primary, and the name belongs to its successor.
+    /// Fails if this cluster has stopped being the primary, and the name belongs to its successor.
     pub(in super::super) fn check_name_is_not_mirrored(&self, topic: &TopicName) -> Result<(), Rejection> {
         match self.metadata.mirrors.reserving_link(topic).filter(|_| !self.metadata.topics.contains_key(topic)) {
+            Some(link) if matches!(self.metadata.mirrors.links[link].state, LinkState::Draining(_)) => {
+                Err(rejected(format!(
+                    "mirror {link} selects topic {topic}, and is switching over to another cluster; create the topic there \
+                 afterwards"
+                )))
+            }
             Some(link) => Err(rejected(format!(
                 "this cluster is no longer the primary, and mirror {link} selects topic {topic}; create it on the \
                  primary, or leave it out with `highwater mirror alter {link} --exclude`"

@@ -98,6 +98,12 @@ pub enum MirrorEdit {
     /// Records that a topic has its shared history. Its side topic keeps each partition's records from these offsets on.
     #[serde(rename = "h")]
     HistoryCopied(TopicId, Vec<u64>),
+    /// Raises [`Link::copied_ms`], if the link's `since` is still the second number.
+    #[serde(rename = "o")]
+    Copied(u64, u64),
+    /// Records the id of a mirror's source, if the link's `since` is still the second number.
+    #[serde(rename = "i")]
+    IdentifySource(u64, u64),
 }
 
 /// What a topic has at the source.
@@ -158,7 +164,16 @@ impl ControllerMachine {
         let state = MirrorState::from(link.state);
         let wrong_state = || Err(rejected(format!("mirror {name} has changed, and is {} now", state.name())));
         match edit {
-            MirrorEdit::Configure(config) => return Ok(Some(Link { config, ..link })),
+            MirrorEdit::Configure(config) => {
+                let has_same_topics = (&config.topics, &config.exclude) == (&link.config.topics, &link.config.exclude);
+                return Ok(Some(Link { config, copied_ms: if has_same_topics { link.copied_ms } else { 0 }, ..link }));
+            }
+            MirrorEdit::IdentifySource(peer_id, since) if since == link.since => {
+                return Ok(Some(Link { peer_id, ..link }));
+            }
+            MirrorEdit::Copied(ms, since) if since == link.since => {
+                return Ok(Some(Link { copied_ms: link.copied_ms.max(ms), ..link }));
+            }
             MirrorEdit::Acknowledge(ms) => {
                 return Ok(Some(Link { acknowledged_ms: link.acknowledged_ms.max(ms), ..link }));
             }
@@ -208,6 +223,7 @@ impl ControllerMachine {
                 let (id, settings) = (create.id, create.settings.iter().map(|(name, _)| name.clone()).collect());
                 if !self.metadata.names.contains_key(&id) {
                     self.create_topic(create)?;
+                    self.unlink_copies_of(name, source_id);
                     let linked =
                         LinkedTopic { link: name.into(), source_id, settings, settings_checksum, ..Default::default() };
                     self.edit_metadata().mirrors.topics.insert(id, linked);
@@ -223,20 +239,39 @@ impl ControllerMachine {
                 return Ok(Some(link));
             }
             MirrorEdit::SetState(..) | MirrorEdit::SwitchOver(..) | MirrorEdit::CancelSwitchover(..) => {}
-            MirrorEdit::ExpireDrain(_) | MirrorEdit::AdoptEpoch(_) => {}
+            MirrorEdit::ExpireDrain(_) | MirrorEdit::AdoptEpoch(_) | MirrorEdit::Copied(..) => {}
+            MirrorEdit::IdentifySource(..) => {}
             MirrorEdit::Create(_) | MirrorEdit::Drain(_) | MirrorEdit::Demote(_) => {}
         }
         Ok(None)
     }
 
     fn with_state(&self, link: Link, state: LinkState) -> Link {
-        Link { state, since: self.metadata.version + 1, timeout_ms: 0, cancel_reason: None, ..link }
+        let copied_ms = if MirrorState::from(state).is_mirror() { link.copied_ms } else { 0 };
+        Link {
+            state,
+            since: self.metadata.version + 1,
+            timeout_ms: 0,
+            cancel_reason: None,
+            copied_ms,
+            keeps_writers: false,
+            ..link
+        }
     }
 
     /// Returns a topic that has its link's state, with its name.
     fn attached_topic(&self, link: &str, id: TopicId) -> Option<(TopicName, Topic, LinkedTopic)> {
         let linked = self.metadata.mirrors.topics.get(&id).filter(|it| it.link == link && it.detached.is_none())?;
         Some((self.metadata.name_of(id)?.clone(), self.metadata.topic(id)?.clone(), linked.clone()))
+    }
+
+    /// A source's topic that has been undeleted under another name gets a new copy. The old one then has no source.
+    fn unlink_copies_of(&mut self, link: &str, source_id: TopicId) {
+        let old = self.metadata.mirrors.attached_to(link).find(|(_, linked)| linked.source_id == source_id);
+        let old = old.map(|(id, linked)| (id, LinkedTopic { source_id: TopicId::default(), ..linked.clone() }));
+        if let Some((id, linked)) = old.filter(|_| self.feature_level >= limits::MIRROR_REJOIN_SINCE) {
+            self.edit_metadata().mirrors.topics.insert(id, linked);
+        }
     }
 
     fn detach(&mut self, link: &str, id: TopicId, detached: Detached) {

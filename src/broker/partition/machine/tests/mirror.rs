@@ -34,10 +34,8 @@ fn source_log(items: &[(u8, u8, i32)]) -> (Vec<Command>, u64) {
 }
 
 fn apply_all<'a>(commands: impl Iterator<Item = &'a Command>) -> PartitionMachine {
-    let start = [
-        MirrorStep::SetRole { role: MirrorRole::Mirror, version: 5, is_forced: false }.command(),
-        MirrorStep::Start { from: 0, to: 0 }.command(),
-    ];
+    let start =
+        [MirrorStep::set_role(MirrorRole::Mirror, 5, false).command(), MirrorStep::Start { from: 0, to: 0 }.command()];
     let mut machine = PartitionMachine::default();
     for (index, command) in (1..).zip(start.into_iter().chain(commands.cloned())) {
         machine.apply(EntryContext { index, term: 1, stamp_ms: 0 }, &command, &mut Vec::new());
@@ -59,7 +57,7 @@ proptest! {
         let (log, end) = source_log(&items);
         let foreign = [
             produce(batch(None, 1)),
-            MirrorStep::SetRole { role: MirrorRole::Primary, version: 4, is_forced: true }.command(),
+            MirrorStep::set_role(MirrorRole::Primary, 4, true).command(),
             MirrorStep::Start { from: end + 1, to: end + 9 }.command(),
         ];
         let all: Vec<_> = log.iter().chain(&foreign).collect();

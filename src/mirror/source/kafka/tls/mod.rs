@@ -1,6 +1,7 @@
 //! TLS with a Kafka broker, whose certificate may be older than the rules of today's libraries.
 //!
-//! **Invariant:** a common name counts only if the URL allows that, and the certificate has no alternative name.
+//! **Invariant:** a common name counts only if the URL allows that, the certificate has no alternative name, and
+//! no CA above it has name constraints, which concern only those.
 
 mod version_1;
 
@@ -81,6 +82,14 @@ impl ServerCertVerifier for CommonNameVerifier {
                 Err(error) if lacks_alternative_names(&error) => {}
                 result => return result.map(|()| ServerCertVerified::assertion()),
             }
+
+            let roots = self.roots.roots.iter().filter(|root| root.name_constraints.is_none()).cloned().collect();
+            let is_unconstrained = |ca: &&CertificateDer<'_>| {
+                webpki::anchor_from_trusted_cert(ca).is_ok_and(|anchor| anchor.name_constraints.is_none())
+            };
+            let intermediates: Vec<_> = intermediates.iter().filter(is_unconstrained).cloned().collect();
+            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, &intermediates, now, self.algorithms.all)
+                .map_err(|_| rustls::Error::General("a CA with name constraints must use alternative names".into()))?;
         }
 
         let name = tls::common_name_in(certificate);

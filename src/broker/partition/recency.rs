@@ -1,4 +1,4 @@
-//! How recent the copy of a partition is, from the ends that the source's log has had over time.
+//! How recent a copy of a partition is, in a mirror or in the bucket, from the ends that its source has had over time.
 
 use std::collections::VecDeque;
 use tokio::time::Instant;
@@ -7,8 +7,8 @@ use tokio::time::Instant;
 const PENDING_MAX: usize = 16;
 
 /// Finds the latest time at which the source's log ended at or below a given offset.
-#[derive(Default)]
-pub(super) struct Recency {
+#[derive(Clone, Default)]
+pub struct Recency {
     reached: Option<Instant>,
     /// The ends that the copy has not reached, each with the latest time at which the log was no longer. Both ascend.
     pending: VecDeque<(u64, Instant)>,
@@ -16,7 +16,7 @@ pub(super) struct Recency {
 
 impl Recency {
     /// Records that the source's log ended at or below `end` at the time `at`, and that the copy has reached `copied`.
-    pub(super) fn observe(&mut self, end: u64, at: Instant, copied: u64) {
+    pub fn observe(&mut self, end: u64, at: Instant, copied: u64) {
         self.reached = self.as_of(copied);
         self.pending.retain(|(pending, _)| (copied + 1..end).contains(pending));
         if self.pending.len() >= PENDING_MAX {
@@ -27,7 +27,7 @@ impl Recency {
     }
 
     /// Returns the time by which the source had no more than the records below `copied`.
-    pub(super) fn as_of(&self, copied: u64) -> Option<Instant> {
+    pub fn as_of(&self, copied: u64) -> Option<Instant> {
         self.pending.iter().rfind(|(end, _)| *end <= copied).map(|(_, at)| *at).max(self.reached)
     }
 }

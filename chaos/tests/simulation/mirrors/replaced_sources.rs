@@ -1,0 +1,46 @@
+//! A source, or a topic of it, that is no longer what the standby has copied.
+
+use super::{pair::*, *};
+use highwater::{NodeId, Position, types::security::UserName};
+
+#[test]
+fn empty_cluster_at_the_address_of_the_source_removes_no_user() {
+    on_pair(async |east, west| {
+        let alice: UserName = "alice".parse().unwrap();
+        east.admin.set_password(&alice, "a long password").await.unwrap();
+        west.wait_until_copied().await;
+
+        east.stop();
+        east.cluster.replace_disk(NodeId(1));
+        east.start().await;
+        // A client that has known the source rejects its replacement, but a new one cannot tell.
+        west.stop();
+        west.start().await;
+        sleep(Duration::from_secs(60)).await;
+        assert_eq!(west.admin.users().await.unwrap().users.len(), 1);
+        let problems = status(&west.admin).await.unwrap().all_problems();
+        assert!(problems.concat().contains("another cluster has taken the source's place"), "{problems:?}");
+    });
+}
+
+#[test]
+fn topic_that_is_undeleted_under_another_name_gets_its_own_offsets() {
+    on_pair(async |east, west| {
+        // The copies are ordered by random ids, so either could be taken for the source's topic.
+        for (name, new_name) in [(ORDERS, "old-orders"), (RESULTS, "old-results")] {
+            let new_name = TopicName::from_static(new_name);
+            east.write(&name, &["first"]).await;
+            east.admin.delete_topic(&name).await.unwrap();
+            east.admin.undelete_topic(&name, None, Some(&new_name)).await.unwrap();
+            east.client.consumer().subscribe(AUDIT, [new_name.clone()]).await.unwrap().close().await.unwrap();
+            east.admin.reset_group(&AUDIT, std::slice::from_ref(&new_name), Position::Offset(1)).await.unwrap();
+            sleep(Duration::from_secs(20)).await;
+            assert_eq!(west.admin.committed(&AUDIT, &new_name).await.unwrap().get(&0), Some(&1));
+        }
+
+        west.switch_over().await;
+        sleep(Duration::from_secs(60)).await;
+        let problems = status(&east.admin).await.unwrap().all_problems();
+        assert!(!problems.concat().contains("created again"), "{problems:?}");
+    });
+}

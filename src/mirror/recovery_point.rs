@@ -16,7 +16,7 @@ use highwater_broker::controller::machine::{Metadata, MirrorEdit};
 use highwater_protocol::{
     api::{MirroredPartition, MirroredTopic},
     clock,
-    types::{TopicId, settings::RESTORE_SETTING},
+    types::{TopicId, TopicName, settings::RESTORE_SETTING},
 };
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
@@ -91,7 +91,10 @@ impl Measurement {
         let status = status::gather(mirror.node, mirror.name).await?;
 
         let metadata = mirror.node.metadata();
-        let mut copies = Vec::new();
+        let hidden = mirror.source.hidden_originals(&metadata, mirror.name, &listed).await?;
+        let cause = "hidden from the mirror's user";
+        let to_copy = |name: TopicName| Copy { name: name.to_string(), as_of: None, cause, absent_at: None };
+        let mut copies: Vec<_> = hidden.into_iter().map(to_copy).collect();
         for topic in topics::select(mirror, &metadata, listed) {
             if topic.settings.iter().any(|(name, _)| name == RESTORE_SETTING) {
                 continue;
@@ -214,10 +217,10 @@ pub(crate) async fn store_if_old(
     reached: Option<Instant>,
 ) -> Result<Outcome> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let age = reached.map(|reached| clock::now() - reached).filter(|age| *age >= STORED_AGE);
-    let copied_ms = age.map_or(0, |age| node.service.env.now_ms().saturating_sub(millis(age)));
+    let Some(age) = reached.map(|reached| clock::now() - reached) else { return Ok(Outcome::default()) };
+    let copied_ms = if age < STORED_AGE { 0 } else { node.service.env.now_ms().saturating_sub(millis(age)) };
     let stored_ms = node.metadata().mirrors.links.get(*name).map_or(0, |link| link.copied_ms);
-    if copied_ms >= stored_ms + millis(STORED_AGE) && node.can_rejoin() {
+    if copied_ms.abs_diff(stored_ms) >= millis(STORED_AGE) && node.can_rejoin() {
         node.edit(name, MirrorEdit::Copied(copied_ms, link.since)).await?;
     }
     Ok(Outcome::default())

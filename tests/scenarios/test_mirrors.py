@@ -51,6 +51,22 @@ def test_schedule_that_the_mirror_may_not_read_blocks_it_until_it_is_excluded(ne
     west.cli(f"{create} --exclude orders.later")
 
 
+def test_topic_that_the_mirror_may_no_longer_read_holds_progress_back(new_cluster):
+    east, west = new_cluster(1), new_cluster(1)
+    for topic in ("orders", "results"):
+        east.cli(f"topic create {topic} --partitions 1")
+    east.cli("produce orders", records(10))
+    west.cli(f"mirror create dr --topics * --from {east.url} --no-security")
+    west.wait_until_holds("orders", 10)
+
+    east.cli("user create root", "a long password")
+    east.cli("acl add root --role admin")
+    east.cli("acl add ANONYMOUS --operation read --topic orders")
+    east.cli("acl add ANONYMOUS --operation describe --on-cluster")
+    east.run("--user", "root", "security", "enforce", env={"HIGHWATER_PASSWORD": "a long password"})
+    wait_until("a note", lambda: "results (hidden from the mirror's user)" in west.attempt("mirror", "status").stdout)
+
+
 def text(value):
     return struct.pack(">h", len(value)) + value.encode()
 

@@ -91,7 +91,8 @@ impl Broker {
             self.audited(vec!["export users, ACLs and quotas to a mirror".into()], export).await?;
         }
 
-        let link = self.controller.metadata().mirrors.links.get(&request.name).cloned();
+        let metadata = self.controller.metadata();
+        let link = metadata.mirrors.links.get(&request.name).cloned();
         let draining_for = match link.as_ref().map(|link| link.state) {
             Some(LinkState::Draining(attempt)) => Some(attempt),
             _ => None,
@@ -101,6 +102,12 @@ impl Broker {
             draining_for,
             epoch: link.as_ref().map_or(0, |link| link.epoch),
             peer_id: link.as_ref().map_or(0, |link| link.peer_id),
+            existing_topics: request
+                .unlisted_topics
+                .iter()
+                .copied()
+                .filter(|id| metadata.topic(*id).is_some())
+                .collect(),
             hidden_topics: if request.wants_hidden_topics { self.hidden_topics() } else { Vec::new() },
             security_version: security.as_ref().map_or(request.security_version.unwrap_or(0), |it| it.version()),
             copied_security: link.filter(|_| security.is_some()).into_iter().flat_map(|link| link.security).collect(),

@@ -14,7 +14,6 @@
 use super::{Mirror, groups, security};
 use crate::{
     error::{Error, Result},
-    source::Topic,
     status::Outcome,
 };
 use highwater_broker::controller::machine::{LinkState, MirrorEdit};
@@ -22,7 +21,6 @@ use highwater_protocol::{
     api::{HandOver, MirrorChange, MirrorConfig, MirrorSource},
     types::TopicName,
 };
-use std::collections::BTreeSet;
 
 /// Takes the next step that the mirror's state calls for.
 pub(super) async fn step(mirror: &Mirror<'_>) -> Result<Outcome> {
@@ -36,7 +34,6 @@ pub(super) async fn step(mirror: &Mirror<'_>) -> Result<Outcome> {
         }
         LinkState::Mirroring | LinkState::Paused => {
             let described = source.describe(name, None).await?;
-            identify_source(mirror, described.cluster_id).await?;
             // A coordinator with stale metadata must not cancel a later attempt.
             if let Some(attempt) = draining_for(mirror, &described).filter(|attempt| *attempt < link.since) {
                 source.alter(name, MirrorChange::Reopen(attempt)).await?;
@@ -51,26 +48,6 @@ pub(super) async fn step(mirror: &Mirror<'_>) -> Result<Outcome> {
 /// Returns the number of this cluster's switchover for which the source is draining. It may have other mirrors.
 pub(super) fn draining_for(mirror: &Mirror<'_>, source: &MirrorSource) -> Option<u64> {
     source.draining_for.filter(|_| [0, mirror.node.service.broker.cluster_id()].contains(&source.peer_id))
-}
-
-/// Stores the id of the source. Fails if another cluster has taken its place, unless that has its topics.
-pub(super) async fn identify_source(mirror: &Mirror<'_>, cluster_id: u64) -> Result<()> {
-    let Mirror { node, name, link, source } = *mirror;
-    let metadata = node.metadata();
-    let known = metadata.mirrors.links.get(name).map_or(0, |link| link.peer_id);
-    if known == cluster_id || !node.can_rejoin() {
-        return Ok(());
-    }
-
-    let copied = BTreeSet::from_iter(metadata.mirrors.attached_to(name).map(|(_, linked)| linked.source_id));
-    let is_copied = |topic: &Topic| topic.error.is_none() && copied.contains(&topic.id);
-    if known != 0 && !copied.is_empty() && !source.topics(None).await?.iter().any(is_copied) {
-        return Err(Error::Invalid(format!(
-            "another cluster has taken the source's place, so this one may have the only copy of its topics and users; \
-             keep them with `highwater mirror promote {name} --force`"
-        )));
-    }
-    node.edit(name, MirrorEdit::IdentifySource(cluster_id, link.since)).await
 }
 
 /// Learns of the promotions before this mirror was created, so that its own promotion is the latest.

@@ -111,7 +111,7 @@ async fn connect(node: &Node, name: &str, link: &Link) -> Option<Source> {
         }
         true
     };
-    let source = retry(backoff, report, || Source::connect(node, &link.config.source)).await.ok()?;
+    let source = retry(backoff, report, || Source::connect_mirror(node, name, &link.config.source)).await.ok()?;
     node.findings.record(name, CONNECT, Ok(Outcome::default()));
     Some(source)
 }

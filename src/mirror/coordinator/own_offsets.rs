@@ -28,7 +28,13 @@ pub(crate) fn restores_offsets(node: &Node, link: &Link) -> bool {
 }
 
 /// Gives the groups the offsets with which they continue in these topics, or in all, after a promotion.
-pub(crate) async fn prepare_promotion(node: &Node, name: &str, link: &Link, topics: &[TopicName]) -> Result<()> {
+pub(crate) async fn prepare_promotion(
+    node: &Node,
+    name: &str,
+    link: &Link,
+    topics: &[TopicName],
+    is_forced: bool,
+) -> Result<()> {
     if !follows_source(node, link) {
         return Ok(());
     }
@@ -37,6 +43,7 @@ pub(crate) async fn prepare_promotion(node: &Node, name: &str, link: &Link, topi
         |id: &TopicId| topics.is_empty() || metadata.name_of(*id).is_some_and(|name| topics.contains(name));
     let promoted: BTreeSet<_> = metadata.mirrors.attached_to(name).map(|(id, _)| id).filter(is_promoted).collect();
     let has_set_results_aside = link.was_primary && metadata.mirrors.has_side_topics(name);
+    let may_await_source = link.was_primary && is_forced;
 
     for_all_groups(node, async |group, mut offsets| {
         offsets.retain(|offset| promoted.contains(&offset.topic));
@@ -47,10 +54,9 @@ pub(crate) async fn prepare_promotion(node: &Node, name: &str, link: &Link, topi
         let own = change(offsets.clone(), OffsetCopyMode::Promote, restores).await?;
 
         // The source has no offsets in their place. A group that it does not know at all may have moved here for good.
-        if restores && !own.is_empty() && (own.len() < offsets.len() || has_set_results_aside) {
-            let ranges = offset_ranges(node, &own).await;
-            let starts: Option<Vec<_>> = own.iter().map(|offset| at_log_start(offset, &ranges)).collect();
-            let starts = starts.ok_or_else(|| Error::local("a partition has no leader"))?;
+        let is_known = own.len() < offsets.len() && !may_await_source;
+        if restores && !own.is_empty() && (is_known || has_set_results_aside) {
+            let starts = log_starts(node, &own).await?;
             change(starts.clone(), OffsetCopyMode::Follow, true).await?;
             change(starts, OffsetCopyMode::Promote, true).await?;
         }
@@ -59,8 +65,10 @@ pub(crate) async fn prepare_promotion(node: &Node, name: &str, link: &Link, topi
     .await
 }
 
-/// Moves the groups' offsets from a side topic to its successor, but none above the partition's entry in `ends`.
+/// Moves the groups' offsets from a side topic to its successor, but none above the partition's entry in `ends`. Those of a
+/// former primary become the log start, since the results of their work may have been set aside.
 pub(super) async fn carry_over(node: &Node, side_topic: TopicId, successor: TopicId, ends: &[u64]) -> Result<()> {
+    let was_primary = node.metadata().mirrors.topics.get(&successor).is_some_and(|linked| linked.was_primary);
     let carry = |offset: CommitOffset| {
         let end = ends.get(offset.partition as usize)?;
         Some(CommitOffset { topic: successor, offset: offset.offset.min(*end), ..offset })
@@ -68,7 +76,10 @@ pub(super) async fn carry_over(node: &Node, side_topic: TopicId, successor: Topi
     for_all_groups(node, async |group, mut offsets| {
         offsets.retain(|offset| offset.topic == side_topic);
         let partitions: Vec<_> = offsets.iter().map(|offset| (side_topic, offset.partition)).collect();
-        let offsets = offsets.into_iter().filter_map(carry).collect();
+        let mut offsets: Vec<_> = offsets.into_iter().filter_map(carry).collect();
+        if was_primary {
+            offsets = log_starts(node, &offsets).await?;
+        }
         // With this version, they replace nothing that has come from the source.
         let mode = OffsetCopyMode::Keep;
         send(node, MirrorOffsets { group: group.clone(), version: 0, takes_over: false, offsets, mode }).await?;
@@ -81,6 +92,12 @@ pub(super) async fn carry_over(node: &Node, side_topic: TopicId, successor: Topi
         Ok(())
     })
     .await
+}
+
+async fn log_starts(node: &Node, offsets: &[CommitOffset]) -> Result<Vec<CommitOffset>> {
+    let ranges = offset_ranges(node, offsets).await;
+    let starts: Option<_> = offsets.iter().map(|offset| at_log_start(offset, &ranges)).collect();
+    starts.ok_or_else(|| Error::local("a partition has no leader"))
 }
 
 /// Calls `change` with the offsets of each group. Continues after a failure, and returns the first.

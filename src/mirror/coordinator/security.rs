@@ -5,7 +5,7 @@
 //!   removed.
 //! - A copied allow ACL does not stay without a deny ACL that restricts it at the source.
 
-use super::{Mirror, hand_over::identify_source};
+use super::Mirror;
 use crate::{
     COMMAND_TIMEOUT,
     error::{Result, list},
@@ -79,9 +79,6 @@ impl Copier {
         let own_version = || mirror.node.metadata().security.version();
         let known = self.versions.filter(|(_, own)| *own == own_version()).map(|(source, _)| source);
         let mut security = mirror.source.security(mirror.name, known).await?;
-        if let Some(cluster_id) = security.cluster_id {
-            identify_source(mirror, cluster_id).await?;
-        }
 
         if let Some(changes) = security.changes {
             self.versions = None;

@@ -139,7 +139,8 @@ impl Attempt {
     /// Stops the leasing of jobs, and waits for the workers while they can still write their results.
     async fn wait_for_workers(&self, mirror: &Mirror<'_>) {
         let queues = work_queues(mirror);
-        let Some(source) = mirror.source.as_highwater().filter(|_| !queues.is_empty()) else { return };
+        let has_queues = !queues.is_empty() && !MirrorBug::SealedWithLeases.is_injected();
+        let Some(source) = mirror.source.as_highwater().filter(|_| has_queues) else { return };
         // The first round may see a partition that has not stopped leasing yet.
         let mut idle_rounds = 0;
         while idle_rounds < 2 {
@@ -187,7 +188,7 @@ impl Attempt {
 
         self.obstacle.replace("copying the last group offsets and users".into());
         copy_final_state(mirror, &[]).await?;
-        own_offsets::prepare_promotion(node, name, link, &[]).await?;
+        own_offsets::prepare_promotion(node, name, link, &[], false).await?;
         source.alter(name, MirrorChange::Drain(HandOver { is_final: true, ..request })).await?;
         let promoted = LinkState::Promoted { is_forced: false, is_reversed: false };
         node.edit(name, MirrorEdit::SetState(promoted, link.since)).await?;

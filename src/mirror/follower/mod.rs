@@ -149,7 +149,7 @@ async fn follow(node: &Node, name: String, origin: Origin, url: String) {
     };
     let connect = || async {
         match origin {
-            Origin::Source => Source::connect(node, &url).await,
+            Origin::Source => Source::connect_mirror(node, &name, &url).await,
             Origin::SideTopics => Source::local(node).await,
         }
     };

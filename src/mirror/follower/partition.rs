@@ -21,11 +21,12 @@ use highwater_broker::{
     controller::machine::{LinkedTopic, Metadata},
     partition::{
         Handle, Recency,
-        machine::{Gap, MirrorProgress, MirrorRole, MirrorStep},
+        machine::{Gap, MirrorProgress, MirrorRole, MirrorStep, mirror_batch},
     },
 };
 use highwater_protocol::{
     api::{Divergence, MirrorState, SourcePartition},
+    batch::Batch,
     clock,
     limits::STATE_COPIES_SINCE,
     types::{TopicId, TopicName, TopicPartition},
@@ -282,7 +283,8 @@ impl Follower {
                 let end = Position { offset, epoch: from.epoch.filter(|_| offset == from.offset) };
                 // The fetch must not count as a success before the partition shows that it has diverged.
                 let error = matches!(step, MirrorStep::Diverge(_)).then(|| Error::local("the records differ"));
-                Converted::new(vec![step.command()], end, error)
+                let marker = matches!(step, MirrorStep::Lose(_)).then(|| mirror_batch(Batch::gap_marker(offset - 1)));
+                Converted::new([step.command()].into_iter().chain(marker).collect(), end, error)
             }
             Ok(None) => converted,
             Err(error) => Converted::new(Vec::new(), from, Some(error)),
@@ -372,9 +374,15 @@ impl Follower {
 
     /// Has a former primary share nothing with the source if the last batch that they should share differs.
     pub(super) async fn verify_history(&self, wanted: &FetchPartition, comparison: &mut SourcePartition) {
-        let shared_end = wanted.promoted_at.and_then(|own| comparison.shared_end(wanted.position.offset, own));
-        let Some((shared_end, checksum)) = shared_end.zip(comparison.shared_checksum) else { return };
-        if self.handle.checksum_before(shared_end).await.is_some_and(|own| own != checksum) {
+        let end = wanted.position.offset;
+        let Some(shared_end) = wanted.promoted_at.and_then(|own| comparison.shared_end(end, own)) else { return };
+        let differs = match self.handle.checksum_before(shared_end).await.zip(comparison.shared_checksum) {
+            Some((own, at_source)) => own != at_source,
+            None if !self.progress().was_deposed || self.handle.watermarks().log_start == end => false,
+            // A shorter log has returned from older disks. A longer one needs none of the records that the source has deleted.
+            None => Some(end) < comparison.promoted_at || (end > shared_end && comparison.log_start >= shared_end),
+        };
+        if differs {
             comparison.promoted_at = Some(0);
         }
     }

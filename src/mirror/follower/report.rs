@@ -54,7 +54,8 @@ impl Follower {
             fetched_ms_ago: fetches.succeeded_at.map(ms_ago),
             unchanged_ms: unchanged.map_or(0, |(succeeded_at, changed_at)| millis(succeeded_at - changed_at)),
             drained_for: fetches.sealed_for.filter(|_| is_complete && progress.diverged_at.is_none()),
-            copied_ms_ago: fetches.copied.as_of(watermarks.high_watermark).filter(|_| has_start).map(ms_ago),
+            copied_ms_ago: fetches.copied.as_of(watermarks.high_watermark).map(ms_ago),
+            lacks_start: !has_start,
             decided_ms_ago: fetches.decided.as_of(watermarks.last_stable).map(ms_ago),
             ..own
         })

@@ -146,7 +146,7 @@ async fn resync(node: &Node, name: &str, link: &Link, topics: &[TopicName]) -> R
         return Ok(plan);
     }
 
-    let source = Source::connect(node, &link.config.source).await?;
+    let source = Source::connect_mirror(node, name, &link.config.source).await?;
     for topic in &plan.topics {
         let id = promotion::id_of(node, topic)?;
         // A compacted topic may have missed tombstones for the records that it shares with the source.

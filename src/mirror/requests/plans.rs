@@ -37,6 +37,15 @@ pub(super) async fn check_switchover(mirror: &Mirror<'_>, promotion: &Promotion,
     let at_source = BTreeSet::from_iter(mirror.source.topics(None).await?.into_iter().map(|topic| topic.name));
     let (copies, others): (Vec<_>, Vec<_>) = plan.topics.iter().partition(|topic| at_source.contains(&topic.name));
     plan.blockers.extend(copies.iter().flat_map(|topic| topic.problems()));
+    let lacks_start =
+        |topic: &&&MirroredTopic| topic.partitions.iter().any(|own| own.lacks_start && own.problem.is_none());
+    let incomplete = list(copies.iter().filter(lacks_start).map(|topic| &topic.name));
+    if !incomplete.is_empty() {
+        plan.blockers.push(format!(
+            "this cluster lacks the source's oldest records of these topics; try again in two minutes, when the source's \
+             retention has caught up or status asks for a resync: {incomplete}"
+        ));
+    }
     if !others.is_empty() {
         let names = list(others.iter().map(|topic| &topic.name));
         plan.notes

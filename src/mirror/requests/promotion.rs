@@ -45,7 +45,8 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     let is_forced = *mode == PromotionMode::Forced;
     let mut plan = MirrorPlan::default();
     let mut status = status::gather(node, name).await?;
-    let status_notes = std::mem::take(&mut status.notes);
+    let mut status_notes = std::mem::take(&mut status.notes);
+    status_notes.extend(status.problems.drain(..).filter(|_| is_forced));
     plan.topics = select(status, topics)?;
 
     // Forcing a promotion again decides against another cluster that has been promoted too.
@@ -74,7 +75,7 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
         _ => {
             require(name, link, "promote", state == MirrorState::Mirroring)?;
             let advice = |error| Error::Invalid(format!("{error}; if the source is lost, add --force"));
-            let source = Source::connect(node, &link.config.source).await.map_err(advice)?;
+            let source = Source::connect_mirror(node, name, &link.config.source).await.map_err(advice)?;
             check(&Mirror { node, name, link, source: &source }, &promotion, &mut plan).await.map_err(|error| {
                 match error {
                     Error::Unavailable(_) => advice(error),
@@ -94,7 +95,7 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     }
 
     if *mode != PromotionMode::Switchover && state.is_mirror() {
-        match own_offsets::prepare_promotion(node, name, link, topics).await {
+        match own_offsets::prepare_promotion(node, name, link, topics, is_forced).await {
             Err(error) if is_forced => plan.notes.push(format!(
                 "groups that have committed on this cluster may keep those offsets, and skip records: {error}"
             )),
@@ -172,6 +173,11 @@ async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan
                 .push(format!("{}: it is new or has changed at the source; try again in a few seconds", topic.name)),
         }
     }
+
+    let listed = mirror.source.topics(None).await?;
+    let hidden = mirror.source.hidden_originals(&mirror.node.metadata(), mirror.name, &listed).await?;
+    let hidden = hidden.iter().filter(|name| is_selected(name.as_str()));
+    plan.blockers.extend(hidden.map(|name| format!("{name}: the mirror's user may no longer read it at the source")));
 
     plan.notes.extend(old_source_note(mirror.source).await?);
     security::check(mirror, &mut plan.blockers).await?;

@@ -22,6 +22,8 @@ const LISTED_PRODUCERS_MAX: usize = 2_000;
 /// The longest time for which the search for commits delays a failover.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 const CONCURRENT_SEARCHES_MAX: usize = 16;
+/// The time for which a topic of the source may be unknown here.
+const NEW_TOPIC_DELAY_MS: u64 = 6_000;
 const READ_BYTES: u32 = 1 << 20;
 
 /// The copy of one partition.
@@ -58,7 +60,7 @@ pub(super) async fn describe(node: &Node, link: &Link, topics: &[MirroredTopic])
 
     let mut notes = describe_open(&copies);
     copies.sort_by_key(|copy| copy.as_of_ms);
-    notes.extend(describe_committed(node, &copies).await);
+    notes.extend(describe_committed(node, link, &copies).await);
     notes
 }
 
@@ -73,11 +75,14 @@ fn describe_open(copies: &[Copy<'_>]) -> Vec<String> {
 }
 
 /// Takes the copies in the order of their age, oldest first.
-async fn describe_committed(node: &Node, copies: &[Copy<'_>]) -> Vec<String> {
-    let [oldest, second, ..] = copies else { return Vec::new() };
+async fn describe_committed(node: &Node, link: &Link, copies: &[Copy<'_>]) -> Vec<String> {
+    // The source may have topics without a copy: new ones, and those that hold the recovery point back.
+    let newest_ms = copies.last().map_or(0, |newest| newest.as_of_ms).saturating_sub(NEW_TOPIC_DELAY_MS);
+    let uncopied_ms = if link.copied_ms == 0 { newest_ms } else { newest_ms.min(link.copied_ms) };
     let source = Source::local(node).await;
     let search = async |(index, copy): (usize, &Copy<'_>)| {
-        let others_ms = if index == 0 { second.as_of_ms } else { oldest.as_of_ms };
+        let others_ms =
+            copies.get(usize::from(index == 0)).map_or(uncopied_ms, |oldest| oldest.as_of_ms.min(uncopied_ms));
         let since_ms = others_ms.saturating_sub(AppendTimes::RESOLUTION_MS);
         Some((index, find_commits(source.as_ref().ok()?, copy, since_ms).await.ok()?))
     };
@@ -105,7 +110,7 @@ async fn describe_committed(node: &Node, copies: &[Copy<'_>]) -> Vec<String> {
     }
     if !notes.is_empty() {
         notes.push(format!(
-            "the copies that may lack their records are, oldest first: {}",
+            "such records may be in topics that have no copy, or are missing from these copies, oldest first: {}",
             list(copies.iter().map(Copy::name))
         ));
     }
@@ -166,7 +171,9 @@ async fn find_commits(source: &Source, copy: &Copy<'_>, since_ms: u64) -> Result
         let (from, recent) = (offset, offset.max(older_end(&fetched))..end);
         for batch in batch::split_trusted(fetched.records).map_while(Result::ok) {
             let (producer, marker) = (batch.header().producer_id, batch.offsets().start);
-            if batch.marker_outcome() == Some(TransactionOutcome::Commit) && recent.contains(&marker) {
+            // The marker at the end of a gap belongs to no transaction.
+            let is_commit = batch.marker_outcome() == Some(TransactionOutcome::Commit) && producer != i64::MAX;
+            if is_commit && recent.contains(&marker) {
                 let commits =
                     commits.entry(ProducerId(producer)).or_insert(Commits { count: 0, first: marker, last: 0 });
                 (commits.count, commits.last) = (commits.count + 1, marker);

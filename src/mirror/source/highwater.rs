@@ -16,7 +16,7 @@ use highwater_protocol::{
     api::{self, Message, MirrorChange, MirrorPlan, MirrorPosition, MirrorSource, Refused},
     batch::{self, Header},
     copy::Copier,
-    types::{GroupName, NodeId, TopicName, settings::Setting},
+    types::{GroupName, NodeId, TopicId, TopicName, settings::Setting},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,6 +32,7 @@ const NAMED_TOPICS_MAX: usize = 1_000;
 pub(crate) struct Highwater {
     client: Client,
     admin: Admin,
+    pub(super) cluster_id: u64,
 }
 
 impl Drop for Highwater {
@@ -64,8 +65,9 @@ impl Highwater {
         }
 
         let client = builder.connect().await.map_err(source_error)?;
-        let source = Self { admin: client.admin(), client };
-        if source.describe("", None).await?.cluster_id == node.service.broker.cluster_id() {
+        let mut source = Self { admin: client.admin(), client, cluster_id: 0 };
+        source.cluster_id = source.describe("", None).await?.cluster_id;
+        if source.cluster_id == node.service.broker.cluster_id() {
             return Err(Error::Invalid("the source is this cluster itself".into()));
         }
         source.learn_nodes().await
@@ -73,7 +75,7 @@ impl Highwater {
 
     pub(super) async fn local(node: &Node) -> Result<Self> {
         let client = (node.service.connect)();
-        Self { admin: client.admin(), client }.learn_nodes().await
+        Self { admin: client.admin(), client, cluster_id: node.service.broker.cluster_id() }.learn_nodes().await
     }
 
     async fn learn_nodes(self) -> Result<Self> {
@@ -98,7 +100,12 @@ impl Highwater {
     }
 
     pub(crate) async fn describe(&self, name: &str, security_version: Option<u64>) -> Result<MirrorSource> {
-        self.read(api::ReadMirrorSource { name: name.into(), security_version, wants_hidden_topics: false }).await
+        self.read(api::ReadMirrorSource { name: name.into(), security_version, ..Default::default() }).await
+    }
+
+    /// Returns those of the topics that exist, whether or not the user may describe them.
+    pub(super) async fn existing_topics(&self, unlisted_topics: Vec<TopicId>) -> Result<Vec<TopicId>> {
+        Ok(self.read(api::ReadMirrorSource { unlisted_topics, ..Default::default() }).await?.existing_topics)
     }
 
     async fn read(&self, request: api::ReadMirrorSource) -> Result<MirrorSource> {
@@ -327,7 +334,6 @@ impl Highwater {
         Ok(Security {
             changes: source.security.map(|_| changes),
             version: source.security_version,
-            cluster_id: Some(source.cluster_id),
             copied: source.copied_security,
             notes: notes.into_iter().collect(),
         })

@@ -2,6 +2,7 @@
 
 pub(crate) mod denials;
 mod highwater;
+mod identity;
 mod kafka;
 pub(crate) mod reload;
 mod url;
@@ -161,8 +162,6 @@ pub(crate) struct Security {
     /// The changes that create them; `None` if they have the known version, or may not be read.
     pub(crate) changes: Option<Vec<SecurityChange>>,
     pub(crate) version: u64,
-    /// The id of a Highwater source.
-    pub(crate) cluster_id: Option<u64>,
     /// The keys of the items that the source copied from this cluster before the two exchanged their roles.
     pub(crate) copied: Vec<Binary>,
     /// What does not carry over.

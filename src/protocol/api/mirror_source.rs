@@ -18,6 +18,9 @@ pub struct ReadMirrorSource {
     /// Whether the response is to list the [hidden topics](MirrorSource::hidden_topics).
     #[serde(rename = "h", default, skip_serializing_if = "Not::not")]
     pub wants_hidden_topics: bool,
+    /// Ids of copied topics that the source no longer lists.
+    #[serde(rename = "u", default, skip_serializing_if = "Vec::is_empty")]
+    pub unlisted_topics: Vec<TopicId>,
 }
 
 /// Response to [`ReadMirrorSource`].
@@ -47,6 +50,9 @@ pub struct MirrorSource {
     /// The schedules and dead-letter topics that the user may not describe, each with its original, which the user may read.
     #[serde(rename = "h", default, skip_serializing_if = "Vec::is_empty")]
     pub hidden_topics: Vec<(TopicName, TopicName)>,
+    /// Those of the request's unlisted topics that are not deleted.
+    #[serde(rename = "u", default, skip_serializing_if = "Vec::is_empty")]
+    pub existing_topics: Vec<TopicId>,
 }
 
 /// Compares mirrored partitions with those that the responding node leads.

@@ -254,6 +254,9 @@ pub struct MirroredPartition {
     /// The same for a state of which the copy also has the outcomes of all transactions.
     #[serde(rename = "o", skip_serializing_if = "Option::is_none")]
     pub decided_ms_ago: Option<u64>,
+    /// Whether a former primary has deleted records that the source still has.
+    #[serde(rename = "S", skip_serializing_if = "Not::not")]
+    pub lacks_start: bool,
     /// Offset below which the side topic's records are no longer needed, once the shared history is copied from there.
     #[serde(rename = "y", skip_serializing_if = "Option::is_none")]
     pub recovered_to: Option<u64>,

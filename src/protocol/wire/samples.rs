@@ -586,7 +586,7 @@ pub fn samples() -> Vec<Message> {
             mirrors: vec![MirrorStatus { name: "dr".into(), topics: vec![mirrored_topic()], ..Default::default() }],
         }
         .into(),
-        ReadMirrorSource { name: "dr".into(), security_version: Some(3), wants_hidden_topics: false }.into(),
+        ReadMirrorSource { name: "dr".into(), security_version: Some(3), ..Default::default() }.into(),
         MirrorSource { cluster_id: 7, draining_for: Some(9), security_version: 3, ..Default::default() }.into(),
         CompareMirror {
             partitions: vec![MirrorPosition {

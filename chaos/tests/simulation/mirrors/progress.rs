@@ -278,6 +278,42 @@ fn records_before_a_loss_stay_until_their_results_are_copied() {
 }
 
 #[test]
+fn readers_get_past_a_loss_at_the_end_of_a_promoted_copy() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["first"]).await;
+        west.wait_until_copied().await;
+        west.pause().await;
+        east.write(&ORDERS, &["lost", "lost"]).await;
+        let _transaction = east.begin(&RESULTS).await;
+        east.admin.delete_records(&ORDERS, 0, 3).await.unwrap();
+        west.admin.resume_mirror(MIRROR).await.unwrap();
+        sleep(COPY_TIME).await;
+
+        east.stop();
+        west.promote(PromotionMode::Forced).await;
+        assert_eq!(west.values(&ORDERS).await, ["first"]);
+    });
+}
+
+#[test]
+fn failover_names_a_committed_transaction_whose_other_topic_has_no_copy() {
+    on_pair(async |east, west| {
+        let conflicting = TopicName::from_static("conflicting");
+        for site in [west, east] {
+            site.admin.create_topic(NewTopic::new(conflicting.clone()).partitions(1)).await.unwrap();
+        }
+        let mut transaction = east.begin(&ORDERS).await;
+        transaction.send(Record::new(conflicting, "value")).await.unwrap();
+        transaction.commit().await.unwrap();
+        sleep(COPY_TIME * 4).await;
+
+        east.stop();
+        let notes = west.promote(PromotionMode::Forced).await.notes.join("\n");
+        assert!(notes.contains("ends at offset 1 of orders/0") && notes.contains("topic conflicting: "), "{notes}");
+    });
+}
+
+#[test]
 fn steady_creation_of_topics_holds_back_neither_progress_nor_a_switchover() {
     on_pair(async |east, west| {
         let create = async {

@@ -134,7 +134,8 @@ fn clusters_that_fail_over_twice_find_the_records_that_differ() {
 
 #[test]
 fn work_whose_results_are_set_aside_is_repeated_after_a_second_promotion() {
-    for mode in [PromotionMode::Forced, PromotionMode::Switchover] {
+    let modes = [PromotionMode::Forced, PromotionMode::Switchover];
+    for (mode, diverged) in modes.into_iter().flat_map(|mode| [(mode, RESULTS), (mode, ORDERS)]) {
         on_pair(async |east, west| {
             east.admin.ensure_queue(NewQueue::new(BILLING, [ORDERS])).await.unwrap();
             east.write(&ORDERS, &["first", "second"]).await;
@@ -142,7 +143,7 @@ fn work_whose_results_are_set_aside_is_repeated_after_a_second_promotion() {
             west.pause().await;
             assert_eq!(east.next_job().await, "first");
             east.commit(1).await;
-            east.write(&RESULTS, &["unmirrored"]).await;
+            east.write(&diverged, &["unmirrored"]).await;
             east.stop();
             west.promote(PromotionMode::Forced).await;
 
@@ -169,7 +170,10 @@ fn former_primary_that_has_deleted_shared_records_is_reported_until_it_has_them_
         east.admin.delete_records(&ORDERS, 0, 1).await.unwrap();
         west.promote(PromotionMode::Forced).await;
 
-        sleep(Duration::from_secs(120)).await;
+        sleep(Duration::from_secs(20)).await;
+        let plan = east.admin.promote_mirror(MIRROR, Promotion::new(PromotionMode::Switchover)).await.unwrap();
+        assert!(plan.blockers.concat().contains("lacks the source's oldest records"), "{plan:?}");
+        sleep(Duration::from_secs(100)).await;
         let plan = east.admin.promote_mirror(MIRROR, Promotion::new(PromotionMode::Switchover)).await.unwrap();
         assert!(plan.blockers.concat().contains("deleted the offsets 0 to 0"), "{plan:?}");
         east.admin.resync_mirror(MIRROR, &[ORDERS]).await.unwrap();
@@ -181,25 +185,28 @@ fn former_primary_that_has_deleted_shared_records_is_reported_until_it_has_them_
 
 #[test]
 fn former_primary_that_returns_from_a_disk_snapshot_sets_its_other_records_aside() {
-    on_pair(async |east, west| {
-        east.write(&ORDERS, &["first"]).await;
-        sleep(Duration::from_secs(2)).await;
-        let snapshot = east.cluster.disk(NodeId(1)).snapshot();
-        east.write(&ORDERS, &["second", "third"]).await;
-        west.wait_until_copied().await;
-        east.stop();
-        west.promote(PromotionMode::Forced).await;
+    for deleted in [0, 2] {
+        on_pair(async |east, west| {
+            east.write(&ORDERS, &["first"]).await;
+            sleep(Duration::from_secs(2)).await;
+            let snapshot = east.cluster.disk(NodeId(1)).snapshot();
+            east.write(&ORDERS, &["second", "third"]).await;
+            west.wait_until_copied().await;
+            east.stop();
+            west.promote(PromotionMode::Forced).await;
 
-        west.stop();
-        east.cluster.restore_disk(NodeId(1), &snapshot);
-        east.start().await;
-        east.cluster.client().await.publish(Record::new(ORDERS, "stray")).await.unwrap();
-        west.start().await;
-        east.wait_for_state(MirrorState::Mirroring).await;
-        east.wait_until_copied().await;
-        assert_eq!(east.values(&ORDERS).await, ["first", "second", "third"]);
-        assert!(east.values(&SIDE_TOPIC).await.contains(&"stray".into()));
-    });
+            west.admin.delete_records(&ORDERS, 0, deleted).await.unwrap();
+            west.stop();
+            east.cluster.restore_disk(NodeId(1), &snapshot);
+            east.start().await;
+            east.cluster.client().await.publish(Record::new(ORDERS, "stray")).await.unwrap();
+            west.start().await;
+            east.wait_for_state(MirrorState::Mirroring).await;
+            east.wait_until_copied().await;
+            assert_eq!(east.values(&ORDERS).await, west.values(&ORDERS).await);
+            assert!(east.values(&SIDE_TOPIC).await.contains(&"stray".into()));
+        });
+    }
 }
 
 #[test]

@@ -1,22 +1,30 @@
 //! A source, or a topic of it, that is no longer what the standby has copied.
 
 use super::{pair::*, *};
-use highwater::{NodeId, Position, types::security::UserName};
+use highwater::{NewTopic, NodeId, Position, types::security::UserName};
 
 #[test]
-fn empty_cluster_at_the_address_of_the_source_removes_no_user() {
+fn empty_cluster_at_the_address_of_the_source_changes_nothing() {
     on_pair(async |east, west| {
         let alice: UserName = "alice".parse().unwrap();
         east.admin.set_password(&alice, "a long password").await.unwrap();
+        east.write(&ORDERS, &["first"]).await;
         west.wait_until_copied().await;
+        let _transaction = east.begin(&RESULTS).await;
+        east.commit(1).await;
+        sleep(Duration::from_secs(5)).await;
 
         east.stop();
         east.cluster.replace_disk(NodeId(1));
         east.start().await;
         // A client that has known the source rejects its replacement, but a new one cannot tell.
-        west.stop();
-        west.start().await;
-        sleep(Duration::from_secs(60)).await;
+        east.cluster.client().await.admin().create_topic(NewTopic::new(TopicName::from_static("new"))).await.unwrap();
+        for _ in 0..2 {
+            west.stop();
+            west.start().await;
+            sleep(Duration::from_secs(30)).await;
+        }
+        assert_eq!(west.committed().await, Some(0));
         assert_eq!(west.admin.users().await.unwrap().users.len(), 1);
         let problems = status(&west.admin).await.unwrap().all_problems();
         assert!(problems.concat().contains("another cluster has taken the source's place"), "{problems:?}");

@@ -63,6 +63,25 @@ fn worker_writes_its_result_during_a_switchover_and_gets_no_further_job() {
 }
 
 #[test]
+fn worker_that_disconnects_during_a_switchover_does_not_hold_it_up() {
+    on_pair(async |east, west| {
+        let queue = NewQueue::new(BILLING, [ORDERS]).lease(Duration::from_secs(300));
+        east.admin.ensure_queue(queue).await.unwrap();
+        east.write(&ORDERS, &["first"]).await;
+        let worker = east.cluster.client().await;
+        let mut jobs = worker.worker(BILLING).topics([ORDERS]).jobs().await.unwrap();
+        let _job = jobs.next().await.unwrap().unwrap();
+        west.wait_until_copied().await;
+
+        west.promote(PromotionMode::Switchover).await;
+        sleep(Duration::from_secs(3)).await;
+        worker.close();
+        west.wait_for_state(MirrorState::Reversed).await;
+        assert_eq!(west.next_job().await, "first");
+    });
+}
+
+#[test]
 fn draining_source_creates_no_selected_topic() {
     on_pair(async |east, west| {
         let transaction = east.begin(&RESULTS).await;

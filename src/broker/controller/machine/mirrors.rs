@@ -61,7 +61,7 @@ pub struct Link {
     #[serde(rename = "p", skip_serializing_if = "Not::not")]
     pub was_primary: bool,
     /// A time by which the topics have all that the source had, in milliseconds since 1970; 0 if none is known. It is
-    /// stored only while the copy falls behind.
+    /// stored only while the copy is behind.
     #[serde(rename = "o", skip_serializing_if = "is_zero")]
     pub copied_ms: u64,
     /// The id of the other cluster; 0 if it is unknown, or Kafka.

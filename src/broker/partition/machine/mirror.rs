@@ -106,7 +106,8 @@ pub enum MirrorStep {
     /// Says when the source appended the newest records. It needs feature level 5, as do batches with gaps.
     #[serde(rename = "a")]
     AppendTimes(AppendTimes),
-    /// Leaves a gap for records that the source has removed, and keeps those before it. It needs feature level 5.
+    /// Leaves a gap for records that the source has removed, and keeps those before it. The gap's last offset stays free for
+    /// the marker that gets readers past it. It needs feature level 5.
     #[serde(rename = "l")]
     Lose(Gap),
 }
@@ -336,11 +337,14 @@ impl PartitionMachine {
     }
 
     fn skip_lost(&mut self, gap: Gap) {
-        let end = self.next_offset;
-        self.skip_gap(gap);
-        if self.next_offset > end {
-            let from = self.mirror.losses.pop_if(|last| last.to == end).map_or(end, |last| last.from);
-            self.mirror.record_loss(Loss { from, to: self.next_offset, at_ms: self.timestamp_ms });
+        let Gap { from, to, .. } = gap;
+        let Some(last) = to.checked_sub(1).filter(|_| from == self.next_offset) else { return };
+        self.skip_gap(Gap { to: last, ..gap });
+        if self.next_offset == last {
+            let from =
+                self.mirror.edit().losses.pop_if(|earlier| earlier.to >= from).map_or(from, |earlier| earlier.from);
+            self.mirror.record_loss(Loss { from, to, at_ms: self.timestamp_ms });
+            self.mirror.skipped_to = to;
         }
     }
 

@@ -83,7 +83,11 @@ impl Queue {
 
     fn pauses(&self, cursor: &QueueCursor, turn: &Turn<'_>) -> impl Iterator<Item = String> {
         let reasons = [
-            (turn.is_handing_over, "the partition's leadership is being transferred".to_owned()),
+            (
+                turn.is_handing_over && !turn.is_switching_over,
+                "the partition's leadership is being transferred".to_owned(),
+            ),
+            (turn.is_switching_over, "a mirror is switching the topic over to another cluster".to_owned()),
             (
                 self.leases.len() >= limits::QUEUE_LEASED_MAX,
                 format!("workers hold {} records, the limit for one partition", limits::QUEUE_LEASED_MAX),

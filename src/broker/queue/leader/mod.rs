@@ -119,6 +119,8 @@ struct Turn<'a> {
     /// The end of the log when this leader became ready.
     inherited_end: u64,
     is_handing_over: bool,
+    /// Whether that is only for a mirror's switchover, so that the leader stays.
+    is_switching_over: bool,
     now: Instant,
     /// The same time, in milliseconds since 1970.
     now_ms: u64,
@@ -155,6 +157,7 @@ impl LeaderQueues {
             last_stable: machine.last_stable(),
             inherited_end: self.inherited_end.unwrap_or(end),
             is_handing_over: self.hand_over.is_some() || is_switching_over,
+            is_switching_over: is_switching_over && self.hand_over.is_none(),
             now,
             now_ms: self.clock.advance(now, env.now_ms().max(machine.timestamp_ms())),
             outbox,

@@ -197,7 +197,7 @@ impl Queue {
             return true;
         }
         // A node that shuts down closes connections whose workers carry on with the next leader.
-        if turn.is_handing_over {
+        if turn.is_handing_over && !turn.is_switching_over {
             return false;
         }
 

@@ -17,8 +17,8 @@ use highwater_protocol::{
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::sleep;
 
-/// The time in which a switchover ends if it waits for nothing.
-const SWITCHOVER_TIME: Duration = Duration::from_millis(2_500);
+/// The time in which a switchover ends if it waits for nothing but the lag.
+const SWITCHOVER_TIME: Duration = Duration::from_secs(5);
 
 impl Run {
     /// Lets the mirror catch up with a quiet source, takes some more steps there, and promotes the mirror at once.

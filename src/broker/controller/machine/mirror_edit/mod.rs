@@ -98,7 +98,7 @@ pub enum MirrorEdit {
     /// Records that a topic has its shared history. Its side topic keeps each partition's records from these offsets on.
     #[serde(rename = "h")]
     HistoryCopied(TopicId, Vec<u64>),
-    /// Raises [`Link::copied_ms`], if the link's `since` is still the second number.
+    /// Sets [`Link::copied_ms`], if the link's `since` is still the second number.
     #[serde(rename = "o")]
     Copied(u64, u64),
     /// Records the id of a mirror's source, if the link's `since` is still the second number.
@@ -171,9 +171,7 @@ impl ControllerMachine {
             MirrorEdit::IdentifySource(peer_id, since) if since == link.since => {
                 return Ok(Some(Link { peer_id, ..link }));
             }
-            MirrorEdit::Copied(ms, since) if since == link.since => {
-                return Ok(Some(Link { copied_ms: link.copied_ms.max(ms), ..link }));
-            }
+            MirrorEdit::Copied(copied_ms, since) if since == link.since => return Ok(Some(Link { copied_ms, ..link })),
             MirrorEdit::Acknowledge(ms) => {
                 return Ok(Some(Link { acknowledged_ms: link.acknowledged_ms.max(ms), ..link }));
             }

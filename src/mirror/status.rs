@@ -135,7 +135,8 @@ fn list(
             ));
         }
         node.findings.add_to(&mut status);
-        if matches!(link.state, LinkState::Promoted { is_reversed: false, .. }) && link.config.reverse.is_some() {
+        if link.state == (LinkState::Promoted { is_forced: true, is_reversed: false }) && link.config.reverse.is_some()
+        {
             status.notes.push(format!(
                 "the old primary has not become the mirror yet; if it is gone for good, run `highwater mirror delete {name}`"
             ));

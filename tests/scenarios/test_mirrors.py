@@ -67,6 +67,21 @@ def test_topic_that_the_mirror_may_no_longer_read_holds_progress_back(new_cluste
     wait_until("a note", lambda: "results (hidden from the mirror's user)" in west.attempt("mirror", "status").stdout)
 
 
+def test_mirror_does_not_continue_from_a_cluster_that_is_restored_from_its_source(new_cluster, bucket):
+    east, west = new_cluster(1, bucket=bucket), new_cluster(1)
+    east.cli("topic create orders --partitions 1 --set remote.storage.enable=true")
+    east.cli("produce orders", records(10))
+    west.cli(f"mirror create dr --topics orders --from {east.url}")
+    west.wait_until_holds("orders", 10)
+    original = east.wait_until_restorable()
+    east.kill()
+
+    restored = new_cluster(1, bucket=bucket)
+    restored.cli(f"archive restore {original}")
+    west.cli(f"mirror alter dr --from {restored.url}")
+    wait_until("a problem", lambda: "has taken the source's place" in west.attempt("mirror", "status").stdout)
+
+
 def text(value):
     return struct.pack(">h", len(value)) + value.encode()
 

@@ -67,6 +67,9 @@ impl Highwater {
         let client = builder.connect().await.map_err(source_error)?;
         let mut source = Self { admin: client.admin(), client, cluster_id: 0 };
         source.cluster_id = source.describe("", None).await?.cluster_id;
+        if source.cluster_id == 0 {
+            return Err(Error::Unavailable("the source is starting".into()));
+        }
         if source.cluster_id == node.service.broker.cluster_id() {
             return Err(Error::Invalid("the source is this cluster itself".into()));
         }
@@ -110,6 +113,13 @@ impl Highwater {
 
     async fn read(&self, request: api::ReadMirrorSource) -> Result<MirrorSource> {
         match self.admin.call_any_node(request.into()).await.map_err(source_error)? {
+            // A connection to a node that was still starting may lead to any cluster.
+            Message::MirrorSource(source) if ![0, source.cluster_id].contains(&self.cluster_id) => {
+                Err(match source.cluster_id {
+                    0 => Error::Unavailable("the source is starting".into()),
+                    _ => super::identity::replaced(),
+                })
+            }
             Message::MirrorSource(source) => Ok(source),
             _ => Err(malformed("ReadMirrorSource")),
         }

@@ -12,9 +12,17 @@ use highwater_protocol::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
+pub(super) fn replaced() -> Error {
+    Error::Invalid(
+        "another cluster has taken the source's place, so this one may have the only copy of its records and users; keep \
+         them with `highwater mirror promote --force`"
+            .into(),
+    )
+}
+
 impl Source {
-    /// Connects to the source of a mirror, and stores its id. Fails if another cluster has taken its place, unless that has
-    /// its topics. A client keeps to the cluster that it has reached first.
+    /// Connects to the source of a mirror, and stores its id. Fails if another cluster has taken its place. Even one that
+    /// was restored from it gives its offsets to other records.
     pub(crate) async fn connect_mirror(node: &Node, name: &str, url: &str) -> Result<Self> {
         let source = Self::connect(node, url).await?;
         let metadata = node.metadata();
@@ -26,13 +34,8 @@ impl Source {
             return Ok(source);
         }
 
-        let copied = Vec::from_iter(metadata.mirrors.attached_to(name).map(|(_, linked)| linked.source_id));
-        let is_copied = |topic: &Topic| topic.error.is_none() && copied.contains(&topic.id);
-        if link.peer_id != 0 && !copied.is_empty() && !source.topics(None).await?.iter().any(is_copied) {
-            return Err(Error::Invalid(format!(
-                "another cluster has taken the source's place, so this one may have the only copy of its topics and users; \
-                 keep them with `highwater mirror promote {name} --force`"
-            )));
+        if link.peer_id != 0 && metadata.mirrors.attached_to(name).next().is_some() {
+            return Err(replaced());
         }
         node.edit(name, MirrorEdit::IdentifySource(highwater.cluster_id, link.since)).await?;
         Ok(source)

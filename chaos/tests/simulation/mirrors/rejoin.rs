@@ -152,7 +152,7 @@ fn work_whose_results_are_set_aside_is_repeated_after_a_second_promotion() {
             sleep(Duration::from_secs(20)).await;
             match mode {
                 PromotionMode::Forced => west.stop(),
-                _ => drop(transaction.commit().await.unwrap()),
+                _ => transaction.commit().await.unwrap(),
             }
             east.promote(mode).await;
             sleep(Duration::from_secs(10)).await;

@@ -65,7 +65,7 @@ pub(crate) enum Key {
     /// The value is a [`SavedQueues`].
     #[serde(rename = "q")]
     Queues(TopicPartition),
-    /// The value is like that of [`Key::Offsets`], but current, and with all offsets 0. It needs feature level 5.
+    /// The value is like that of [`Key::Offsets`], and has the offset 0 wherever a newer one waits. It needs feature level 5.
     #[serde(rename = "r")]
     Readers(u64),
 }

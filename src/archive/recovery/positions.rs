@@ -11,9 +11,17 @@ use highwater_broker::{
     partition::Recency,
     peer::archive::find_unsaved,
 };
-use highwater_protocol::{clock, types::TopicPartition};
+use highwater_protocol::{
+    api::GroupState,
+    clock,
+    types::{TopicPartition, decode},
+};
 use highwater_raft::GroupId;
-use std::{collections::BTreeMap, rc::Rc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+    time::Duration,
+};
 use tokio::time::Instant;
 
 /// The most readings that wait for the bucket.
@@ -31,6 +39,28 @@ pub(super) struct Position {
     pub(super) body: Rc<[u8]>,
     /// The first unsettled offset of each queue, by its id.
     pub(super) queue_starts: BTreeMap<u64, u64>,
+}
+
+impl Position {
+    /// Returns a coordinator's groups with the partitions in which their offsets are not the saved ones, all at offset 0.
+    pub(super) fn groups_ahead_of(&self, saved: Option<&Self>) -> Vec<GroupState> {
+        let groups = |position: &Self| decode::<Vec<GroupState>>(&position.body).unwrap_or_default();
+        if saved.is_some_and(|saved| saved.body == self.body) {
+            return Vec::new();
+        }
+        let saved = saved.map(groups).unwrap_or_default();
+        let saved = saved.iter().flat_map(|group| group.offsets.iter().map(move |commit| (&group.name, commit)));
+        let saved: BTreeSet<_> =
+            saved.map(|(name, commit)| (name, commit.topic, commit.partition, commit.offset)).collect();
+
+        let mut ahead = groups(self);
+        for GroupState { name, offsets, .. } in &mut ahead {
+            offsets.retain(|commit| !saved.contains(&(&*name, commit.topic, commit.partition, commit.offset)));
+            offsets.iter_mut().for_each(|commit| (commit.offset, commit.metadata) = Default::default());
+        }
+        ahead.retain(|group| !group.offsets.is_empty());
+        ahead
+    }
 }
 
 /// The positions of the Raft groups that a node leads.

@@ -245,18 +245,9 @@ impl Round<'_> {
         self.next.compared = led;
 
         for (coordinator, term, groups) in coordinators {
-            let mut groups: Vec<_> = groups.into_iter().map(|group| group.carried_by(Copier::Bucket)).collect();
+            let groups: Vec<_> = groups.into_iter().map(|group| group.carried_by(Copier::Bucket)).collect();
             let position = Position { term, body: encode(&groups)[..].into(), queue_starts: BTreeMap::new() };
             self.reading.insert(Key::Offsets(coordinator.0), position);
-
-            // A group whose first offset waits must not be restored without one, since it might begin at the end.
-            if service.controller.feature_level() >= ARCHIVE_REPAIR_SINCE {
-                for commit in groups.iter_mut().flat_map(|group| &mut group.offsets) {
-                    (commit.offset, commit.leader_epoch, commit.metadata) = Default::default();
-                }
-                let body = encode(&groups);
-                self.save(Key::Readers(coordinator.0), term, fingerprint(&body), || body.into());
-            }
         }
         if let Some((_, term)) = controller {
             self.next.positions.observe(&self.earlier.positions, (CONTROLLER_GROUP, term), 0, clock::now(), 0);
@@ -288,7 +279,16 @@ impl Round<'_> {
     }
 
     async fn save_positions(&mut self) {
-        self.next.positions.advance(self.service, std::mem::take(&mut self.reading)).await;
+        let reading = std::mem::take(&mut self.reading);
+        self.next.positions.advance(self.service, reading.clone()).await;
+        for (key, position) in reading {
+            if let Key::Offsets(coordinator) = key
+                && self.service.controller.feature_level() >= ARCHIVE_REPAIR_SINCE
+            {
+                let body = encode(&position.groups_ahead_of(self.next.positions.passed.get(&key)));
+                self.save(Key::Readers(coordinator), position.term, fingerprint(&body), || body.into());
+            }
+        }
         for (key, Position { term, body, .. }) in self.next.positions.passed.clone() {
             self.save(key, term, fingerprint(&body), || body.to_vec());
         }

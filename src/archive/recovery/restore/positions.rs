@@ -1,5 +1,6 @@
 //! Restores the positions of work queues and consumer groups. None is beyond the restored records, so that the records
-//! which get those offsets next are not skipped. None is below them, from where a consumer might continue at the end.
+//! which get those offsets next are not skipped.
+//! An offset that was held back is not below them, from where a consumer might continue at the end.
 
 use super::{CONCURRENT_REQUESTS_MAX, Restore, partitions::Logs, retry};
 use crate::format::manifest::{Key, SavedQueues};
@@ -7,7 +8,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use highwater_broker::{partition::machine::archive::ArchiveStep, peer::archive::send_restore_step};
 use highwater_client::{AdminError, StateCopier};
 use highwater_protocol::{
-    api::{Code, GroupState, Refused, TopicState},
+    api::{Code, CommitOffset, GroupState, Refused, TopicState},
     copy::{Copier, RestoreSettings},
     types::{GroupName, QueueConfig, TopicPartition, settings::TopicSettings as _},
 };
@@ -69,27 +70,41 @@ impl Restore<'_> {
         stream::iter(&imports).map(restore).buffer_unordered(CONCURRENT_REQUESTS_MAX).try_collect().await
     }
 
-    /// Returns the consumer groups. They have the offset 0 where their first one was not saved.
-    fn saved_groups(&self) -> Result<Vec<GroupState>, Refused> {
-        let mut groups = BTreeMap::<GroupName, GroupState>::new();
-        // The keys of offsets come first.
-        for key in self.catalog.newest.keys().filter(|key| matches!(key, Key::Offsets(_) | Key::Readers(_))) {
-            for group in self.catalog.get::<Vec<GroupState>>(*key)?.into_iter().flatten() {
-                let Some(saved) = groups.get_mut(&group.name) else {
-                    groups.insert(group.name.clone(), group);
-                    continue;
-                };
-                let known = BTreeSet::from_iter(saved.offsets.iter().map(|commit| (commit.topic, commit.partition)));
-                saved
-                    .offsets
-                    .extend(group.offsets.into_iter().filter(|new| !known.contains(&(new.topic, new.partition))));
+    /// Returns the consumer groups. Where a newer offset was waiting to be saved, they have at least the log start.
+    fn saved_groups(&self, logs: &Logs) -> Result<Vec<GroupState>, Refused> {
+        let read = |is_wanted: fn(&&Key) -> bool| {
+            let lists =
+                self.catalog.newest.keys().filter(is_wanted).map(|key| self.catalog.get::<Vec<GroupState>>(*key));
+            lists.collect::<Result<Vec<_>, _>>().map(|lists| lists.into_iter().flatten().flatten())
+        };
+        let mut groups: BTreeMap<_, _> =
+            read(|key| matches!(key, Key::Offsets(_)))?.map(|group| (group.name.clone(), group)).collect();
+        let starts: BTreeMap<_, _> = logs.iter().map(|(partition, log)| (self.origin(*partition), log.start)).collect();
+
+        let mut overtaken = BTreeSet::new();
+        for mut reader in read(|key| matches!(key, Key::Readers(_)))? {
+            let waiting = std::mem::take(&mut reader.offsets);
+            let GroupState { name, offsets, .. } = groups.entry(reader.name.clone()).or_insert(reader);
+            let saved: BTreeMap<_, _> =
+                offsets.iter().enumerate().map(|(index, commit)| (partition_of(commit), index)).collect();
+            for commit in waiting {
+                let Some(&start) = starts.get(&partition_of(&commit)) else { continue };
+                match saved.get(&partition_of(&commit)) {
+                    Some(&index) if offsets[index].offset < start => {
+                        offsets[index].offset = start;
+                        overtaken.insert(name.clone());
+                    }
+                    Some(_) => {}
+                    None => offsets.push(CommitOffset { offset: start, ..commit }),
+                }
             }
         }
+        self.note(&format!("these groups {OVERTAKEN}"), overtaken);
         Ok(groups.into_values().collect())
     }
 
     pub(super) async fn restore_groups(&self, logs: &Logs) -> Result<(), Refused> {
-        let mut groups = self.saved_groups()?;
+        let mut groups = self.saved_groups(logs)?;
         if let Some((original, copy)) = self.original.zip(self.unfinished.first()) {
             for GroupState { offsets, .. } in &mut groups {
                 offsets.retain(|commit| commit.topic == original);
@@ -97,22 +112,15 @@ impl Restore<'_> {
             }
             groups.retain(|group| !group.offsets.is_empty());
         }
-        let mut overtaken = BTreeSet::new();
-        for GroupState { name, offsets, config, .. } in &mut groups {
+        for GroupState { offsets, config, .. } in &mut groups {
             offsets.retain_mut(|commit| {
-                let Some(log) = logs.get(&TopicPartition { topic: commit.topic, partition: commit.partition }) else {
-                    return false;
-                };
-                overtaken.extend((1..log.start).contains(&commit.offset).then(|| name.clone()));
-                commit.offset = commit.offset.clamp(log.start, log.end);
-                true
+                logs.get(&partition_of(commit)).map(|log| commit.offset = commit.offset.min(log.end)).is_some()
             });
             self.report.borrow_mut().groups += u64::from(!offsets.is_empty());
             offsets.retain(|commit| self.unfinished.contains(&commit.topic));
             // They come with the cluster's state.
             config.iter_mut().for_each(|config| config.is_kafka_withheld = true);
         }
-        self.note(&format!("these groups {OVERTAKEN}"), overtaken);
 
         let client = (self.service.connect)();
         let admin = client.admin();
@@ -128,4 +136,8 @@ impl Restore<'_> {
         self.note("these groups differ from their originals", notes?.into_iter().flatten());
         Ok(())
     }
+}
+
+fn partition_of(commit: &CommitOffset) -> TopicPartition {
+    TopicPartition { topic: commit.topic, partition: commit.partition }
 }

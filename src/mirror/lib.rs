@@ -50,6 +50,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The same during a switchover, for which writers wait.
 const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// The parts of a node that its mirror service works with.
 #[derive(Clone)]
 pub struct Service {

@@ -9,6 +9,7 @@
 use crate::{
     coordinator::{Mirror, topics},
     error::{Result, list},
+    millis,
     source::Topic,
     status::{self, Outcome},
 };
@@ -216,7 +217,6 @@ pub(crate) async fn store_if_old(
     Mirror { node, name, link, .. }: &Mirror<'_>,
     reached: Option<Instant>,
 ) -> Result<Outcome> {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let Some(age) = reached.map(|reached| clock::now() - reached) else { return Ok(Outcome::default()) };
     let copied_ms = if age < STORED_AGE { 0 } else { node.service.env.now_ms().saturating_sub(millis(age)) };
     let stored_ms = node.metadata().mirrors.links.get(*name).map_or(0, |link| link.copied_ms);

@@ -78,8 +78,8 @@ def test_mirror_does_not_continue_from_a_cluster_that_is_restored_from_its_sourc
 
     restored = new_cluster(1, bucket=bucket)
     restored.cli(f"archive restore {original}")
-    west.cli(f"mirror alter dr --from {restored.url}")
-    wait_until("a problem", lambda: "has taken the source's place" in west.attempt("mirror", "status").stdout)
+    refused = west.attempt("mirror", "alter", "dr", "--from", restored.url)
+    assert refused.returncode == 1 and "was restored from the source" in refused.stderr
 
 
 def text(value):

@@ -193,6 +193,11 @@ impl Link<'_> {
                     drop(self.topics.replace(Some(topics.into_iter().map(|it| (it.name.clone(), it)).collect())))
                 }
                 Err(error) => {
+                    // Another cluster may have taken the source's place.
+                    if !error.is_transient() {
+                        self.topics.take();
+                        self.routes.take();
+                    }
                     self.needs_lookup.set(true);
                     self.followers(&metadata).iter().for_each(|it| it.explain_stall(&error));
                 }

@@ -1,6 +1,7 @@
 //! What a follower reports of its partition.
 
 use super::{Follower, partition::Fetches};
+use crate::millis;
 use highwater_broker::{
     controller::machine::Metadata,
     partition::machine::{Loss, MirrorProgress, MirrorRole},
@@ -22,7 +23,6 @@ impl Follower {
     /// Describes the partition, but for its open transactions. Losses up to `acknowledged_ms` are no problem.
     pub(crate) fn report(&self, metadata: &Metadata, acknowledged_ms: u64) -> MirroredPartition {
         let (fetches, progress) = (self.fetches.borrow(), self.progress());
-        let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let is_promoted =
             matches!(self.state, MirrorState::Promoted | MirrorState::Reversed) && progress.role == MirrorRole::Primary;
         let watermarks = self.handle.watermarks();

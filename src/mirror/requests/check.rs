@@ -240,12 +240,23 @@ pub(super) async fn old_source_note(source: &Source) -> Result<Option<String>> {
 }
 
 /// Checks that a new URL leads to the cluster whose topics a mirror has copied.
-pub(super) async fn same_source(node: &Node, name: &str, url: &str) -> Result<()> {
-    let listed = Source::connect(node, url).await?.topics(None).await?;
+pub(super) async fn same_source(node: &Node, name: &str, link: &Link, url: &str) -> Result<()> {
+    let source = Source::connect(node, url).await?;
+    let listed = source.topics(None).await?;
     let metadata = node.metadata();
     let ids: BTreeSet<_> = metadata.mirrors.attached_to(name).map(|(_, linked)| linked.source_id).collect();
-    if ids.is_empty() || listed.iter().any(|topic| ids.contains(&topic.id)) {
+    let is_other_cluster = source.as_highwater().is_some_and(|source| ![0, source.cluster_id].contains(&link.peer_id));
+
+    let problem = if ids.is_empty() {
         return Ok(());
-    }
-    Err(Error::Invalid(format!("that cluster has none of the topics of mirror {name}; create another mirror for it")))
+    } else if !listed.iter().any(|topic| ids.contains(&topic.id)) {
+        format!("that cluster has none of the topics of mirror {name}")
+    } else if is_other_cluster && MirrorState::from(link.state).is_mirror() {
+        format!(
+            "that cluster was restored from the source of mirror {name}, so it may give its offsets to other records"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::Invalid(format!("{problem}; create another mirror for it")))
 }

@@ -79,7 +79,7 @@ async fn alter(node: &Node, name: &str, change: MirrorChange) -> Result<MirrorPl
             require(name, &link, "alter", !matches!(link.state, LinkState::SwitchingOver | LinkState::Draining(_)))?;
             check::config(node, &config)?;
             if config.source != link.config.source {
-                check::same_source(node, name, &config.source).await?;
+                check::same_source(node, name, &link, &config.source).await?;
             }
             MirrorEdit::Configure(config)
         }

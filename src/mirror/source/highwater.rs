@@ -32,7 +32,7 @@ const NAMED_TOPICS_MAX: usize = 1_000;
 pub(crate) struct Highwater {
     client: Client,
     admin: Admin,
-    pub(super) cluster_id: u64,
+    pub(crate) cluster_id: u64,
 }
 
 impl Drop for Highwater {
@@ -131,9 +131,12 @@ impl Highwater {
     }
 
     pub(super) async fn topics(&self, names: Option<Vec<TopicName>>) -> Result<Vec<Topic>> {
-        let hidden = if names.is_none() { self.hidden_topics().await? } else { Vec::new() };
+        let request = api::ReadMirrorSource { wants_hidden_topics: names.is_none(), ..Default::default() };
         let names = names.filter(|names| names.len() <= NAMED_TOPICS_MAX);
         let topics = self.admin.fetch_metadata(names).await.map_err(source_error)?;
+        // This fails if the topics are those of another cluster.
+        let hidden = describe_hidden_topics(&self.read(request).await?.hidden_topics);
+
         let to_leader = |it: &api::PartitionMetadata| Some(Leader { node: it.leader?.0, epoch: it.leader_epoch });
         let to_topic = |topic: api::TopicMetadata| Topic {
             name: topic.name.to_string(),
@@ -144,22 +147,6 @@ impl Highwater {
             ..Topic::default()
         };
         Ok(hidden.into_iter().chain(topics.into_iter().map(to_topic)).collect())
-    }
-
-    /// Describes the schedules and dead-letter topics that the user cannot see, as copies of their originals.
-    async fn hidden_topics(&self) -> Result<Vec<Topic>> {
-        let hidden =
-            self.read(api::ReadMirrorSource { wants_hidden_topics: true, ..Default::default() }).await?.hidden_topics;
-        let to_topic = |originals: &[(TopicName, TopicName)]| Topic {
-            name: originals[0].0.to_string(),
-            settings: originals.iter().map(|(_, original)| Setting::CopyOf(original).entry()).collect(),
-            error: Some(Error::Invalid(format!(
-                "it holds records of {}, but the mirror's user may not read it; grant that, or leave it out with --exclude",
-                originals[0].1
-            ))),
-            ..Topic::default()
-        };
-        Ok(hidden.chunk_by(|a, b| a.0 == b.0).map(to_topic).collect())
     }
 
     pub(super) async fn read_settings(&self, topics: &mut [Topic]) -> Result<BTreeMap<String, String>> {
@@ -377,4 +364,18 @@ fn refusal(refused: Refused) -> Error {
 
 fn malformed(request: &str) -> Error {
     Error::Invalid(format!("the source has sent a malformed response to {request}"))
+}
+
+/// Describes the schedules and dead-letter topics that the user cannot see, as copies of their originals.
+fn describe_hidden_topics(hidden: &[(TopicName, TopicName)]) -> Vec<Topic> {
+    let to_topic = |originals: &[(TopicName, TopicName)]| Topic {
+        name: originals[0].0.to_string(),
+        settings: originals.iter().map(|(_, original)| Setting::CopyOf(original).entry()).collect(),
+        error: Some(Error::Invalid(format!(
+            "it holds records of {}, but the mirror's user may not read it; grant that, or leave it out with --exclude",
+            originals[0].1
+        ))),
+        ..Topic::default()
+    };
+    hidden.chunk_by(|a, b| a.0 == b.0).map(to_topic).collect()
 }

@@ -594,8 +594,7 @@ pub fn samples() -> Vec<Message> {
                 partition: 1,
                 offset: 70,
                 epoch: Some(2),
-                queues_checksum: None,
-                promoted_at: None,
+                ..Default::default()
             }],
         }
         .into(),

@@ -19,6 +19,9 @@ fn empty_cluster_at_the_address_of_the_source_changes_nothing() {
         east.start().await;
         // A client that has known the source rejects its replacement, but a new one cannot tell.
         east.cluster.client().await.admin().create_topic(NewTopic::new(TopicName::from_static("new"))).await.unwrap();
+        sleep(Duration::from_secs(60)).await;
+        let problems = status(&west.admin).await.unwrap().all_problems();
+        assert!(!problems.concat().contains("delete it here"), "{problems:?}");
         for _ in 0..2 {
             west.stop();
             west.start().await;

@@ -65,7 +65,8 @@ pub(crate) enum Key {
     /// The value is a [`SavedQueues`].
     #[serde(rename = "q")]
     Queues(TopicPartition),
-    /// The value is like that of [`Key::Offsets`], and has the offset 0 wherever a newer one waits. It needs feature level 5.
+    /// The value is like that of [`Key::Offsets`], and has an upper bound wherever a newer offset waits. It needs feature
+    /// level 5.
     #[serde(rename = "r")]
     Readers(u64),
 }

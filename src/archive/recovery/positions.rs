@@ -3,7 +3,7 @@
 //! A position says that work is done, and the work's results may be in any tiered topic, on any node.
 //!
 //! **Invariant:** a position is saved only once the bucket has every record that the cluster had written when it was read,
-//! and the outcome of every transaction that was open. So a restore repeats work, and skips none.
+//! and the outcome of every transaction that was open. So a restore repeats work, and skips none. A rewind does not wait.
 
 use crate::{Service, format::manifest::Key};
 use highwater_broker::{
@@ -14,14 +14,10 @@ use highwater_broker::{
 use highwater_protocol::{
     api::GroupState,
     clock,
-    types::{TopicPartition, decode},
+    types::{GroupName, TopicId, TopicPartition, decode, encode},
 };
 use highwater_raft::GroupId;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    rc::Rc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, rc::Rc, time::Duration};
 use tokio::time::Instant;
 
 /// The most readings that wait for the bucket.
@@ -41,25 +37,55 @@ pub(super) struct Position {
     pub(super) queue_starts: BTreeMap<u64, u64>,
 }
 
+/// The offset of each consumer group in each partition.
+type Offsets<'a> = BTreeMap<(&'a GroupName, TopicId, u32), u64>;
+
+fn index_offsets(groups: &[GroupState]) -> Offsets<'_> {
+    let commits = groups.iter().flat_map(|group| group.offsets.iter().map(move |commit| (&group.name, commit)));
+    commits.map(|(name, commit)| ((name, commit.topic, commit.partition), commit.offset)).collect()
+}
+
 impl Position {
-    /// Returns a coordinator's groups with the partitions in which their offsets are not the saved ones, all at offset 0.
+    fn groups(&self) -> Vec<GroupState> {
+        decode(&self.body).unwrap_or_default()
+    }
+
+    /// Returns a coordinator's groups with the partitions in which their offsets are not the saved ones. Each offset is an
+    /// upper bound, which matters only if an earlier leader has saved them.
     pub(super) fn groups_ahead_of(&self, saved: Option<&Self>) -> Vec<GroupState> {
-        let groups = |position: &Self| decode::<Vec<GroupState>>(&position.body).unwrap_or_default();
         if saved.is_some_and(|saved| saved.body == self.body) {
             return Vec::new();
         }
-        let saved = saved.map(groups).unwrap_or_default();
-        let saved = saved.iter().flat_map(|group| group.offsets.iter().map(move |commit| (&group.name, commit)));
-        let saved: BTreeSet<_> =
-            saved.map(|(name, commit)| (name, commit.topic, commit.partition, commit.offset)).collect();
+        let saved_groups = saved.map(Self::groups).unwrap_or_default();
+        let saved_offsets = index_offsets(&saved_groups);
 
-        let mut ahead = groups(self);
+        let mut ahead = self.groups();
         for GroupState { name, offsets, .. } in &mut ahead {
-            offsets.retain(|commit| !saved.contains(&(&*name, commit.topic, commit.partition, commit.offset)));
-            offsets.iter_mut().for_each(|commit| (commit.offset, commit.metadata) = Default::default());
+            offsets
+                .retain(|commit| saved_offsets.get(&(&*name, commit.topic, commit.partition)) != Some(&commit.offset));
+            for commit in offsets {
+                (commit.offset, commit.metadata) = (saved.map_or(commit.offset, |_| u64::MAX), String::new());
+            }
         }
         ahead.retain(|group| !group.offsets.is_empty());
         ahead
+    }
+
+    /// Lowers a coordinator's offsets to the `newer` ones.
+    fn rewind_to(&mut self, newer: &Offsets<'_>) {
+        let (mut groups, mut has_changed) = (self.groups(), false);
+        for GroupState { name, offsets, .. } in &mut groups {
+            for commit in offsets {
+                let lower =
+                    newer.get(&(&*name, commit.topic, commit.partition)).filter(|offset| **offset < commit.offset);
+                if let Some(offset) = lower {
+                    (commit.offset, commit.metadata, has_changed) = (*offset, String::new(), true);
+                }
+            }
+        }
+        if has_changed {
+            self.body = encode(&groups)[..].into();
+        }
     }
 }
 
@@ -68,7 +94,7 @@ pub(super) type Reading = BTreeMap<Key, Position>;
 
 #[derive(Clone)]
 struct Waiting {
-    reading: Rc<Reading>,
+    reading: Reading,
     read_at: Instant,
     /// The Raft groups of which the bucket lacks something from before that time; `None` until the first check.
     unsaved: Option<Vec<GroupId>>,
@@ -114,6 +140,7 @@ impl Positions {
     /// Passes the positions whose results are saved, and adds those that this round has read.
     pub(super) async fn advance(&mut self, service: &Service, reading: Reading) {
         let read_at = clock::now();
+        self.apply_rewinds(&reading);
         let own = self.saved_times();
         while let Some(oldest) = self.waiting.first_mut() {
             // A round after the reading, the metadata has every topic that can have its results.
@@ -125,13 +152,26 @@ impl Positions {
                 oldest.unsaved = Some(unsaved);
                 break;
             }
-            self.passed = Rc::unwrap_or_clone(self.waiting.remove(0).reading);
+            self.passed = self.waiting.remove(0).reading;
         }
 
         self.passed.retain(|key, _| reading.contains_key(key));
         if reading != *self.waiting.last().map_or(&self.passed, |last| &last.reading) {
             self.waiting.truncate(WAITING_MAX - 1);
-            self.waiting.push(Waiting { reading: reading.into(), read_at, unsaved: None });
+            self.waiting.push(Waiting { reading, read_at, unsaved: None });
+        }
+    }
+
+    fn apply_rewinds(&mut self, reading: &Reading) {
+        for (key, newest) in reading.iter().filter(|(key, _)| matches!(key, Key::Offsets(_))) {
+            let waiting = self.waiting.iter_mut().map(|waiting| &mut waiting.reading);
+            let older = waiting.chain([&mut self.passed]).filter_map(|older| older.get_mut(key));
+            let older: Vec<_> = older.filter(|older| older.body != newest.body).collect();
+            if !older.is_empty() {
+                let groups = newest.groups();
+                let offsets = index_offsets(&groups);
+                older.into_iter().for_each(|older| older.rewind_to(&offsets));
+            }
         }
     }
 

@@ -173,9 +173,8 @@ impl Broker {
             handle.barrier().await.map_err(|unavailable| unavailable.to_error_response())?;
             compared = compare(&handle).await?;
         }
-        if let Some(end) =
-            position.promoted_at.and_then(|promoted_at| compared.shared_end(position.offset, promoted_at))
-        {
+        let shared_end = position.promoted_at.and_then(|promoted_at| compared.shared_end(position.offset, promoted_at));
+        if let Some(end) = shared_end.or(position.wants_checksum.then_some(position.offset)) {
             compared.shared_checksum = handle.checksum_before(end).await;
         }
         Ok(compared)

@@ -8,7 +8,7 @@ use crate::{
     queue::{DescribeRequest, machine::Queues},
     runtime::BytePermit,
 };
-use highwater_protocol::batch::HEADER_LEN;
+use highwater_protocol::batch::Batch;
 use highwater_raft::machine::Command;
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -43,14 +43,17 @@ impl Handle {
         self.restore(RestoreStep::Commands(commands), BytePermit::for_internal_request())
     }
 
-    /// Returns a checksum of the offset and the records of the last batch below `end`. There is none if that is deleted,
-    /// compacted, damaged, or only in the bucket.
+    /// Returns a checksum of the record before `end`. There is none if that is deleted, compacted, lost, or only in the
+    /// bucket. Its batch does not count, since a copy that begins within a batch has only a part of it.
     pub async fn checksum_before(&self, end: u64) -> Option<u32> {
         let offset = end.checked_sub(1).filter(|offset| *offset >= self.local_start().max(self.compacted_end()))?;
-        let batch = self.read(offset, 1).into_batches().await.ok()?.into_iter().next()?;
-        let records = batch.rest.get(HEADER_LEN - batch.prefix.len()..).filter(|_| batch.base_offset < end)?;
-        let place = [batch.base_offset.to_be_bytes(), batch.max_timestamp.to_be_bytes()];
-        Some(crc32c::crc32c_append(crc32c::crc32c(place.as_flattened()), records))
+        let served = self.read(offset, 1).into_batches().await.ok()?.into_iter().next()?;
+        let batch = Batch::trusted([served.prefix, served.rest].concat().into()).ok()?;
+        let record = batch.records().starting_at(offset).next()?.ok()?;
+
+        let (key, value) = (record.key.unwrap_or_default(), record.value.unwrap_or_default());
+        let fields = [&record.timestamp.to_be_bytes()[..], &key, &value];
+        (record.offset == offset && !batch.is_gap_marker()).then(|| fields.into_iter().fold(0, crc32c::crc32c_append))
     }
 
     /// Makes the frozen queues of a mirror deliver all of its records again after a promotion.

@@ -180,7 +180,7 @@ impl Admin {
                 offset: u64::MAX,
                 epoch: None,
                 queues_checksum: Some(0),
-                promoted_at: None,
+                ..MirrorPosition::default()
             };
             let export = async move {
                 let response = leader.call(CompareMirror { partitions: vec![position] }.into()).await?.message;

@@ -3,7 +3,7 @@
 //! **Invariants**
 //! - A copied offset is not beyond the end of the log here, so a group never skips a record that arrives later.
 //! - An offset is written only once the mirror's [recovery point](crate::recovery_point) has passed it. Until then, a
-//!   group has at least the log start, since it might begin at the end otherwise.
+//!   group has at least the log start, since it might begin at the end otherwise. A rewind does not wait.
 //! - An offset that a group has committed here stays, unless the group also commits at a Highwater source.
 
 use super::{Mirror, own_offsets};
@@ -62,6 +62,8 @@ pub(crate) struct Copier {
     kept: BTreeSet<GroupName>,
     /// A checksum of the lower bounds that each group has got.
     bounded: BTreeMap<GroupName, u32>,
+    /// The last changed offsets of each group, in the order of their partitions. No copy is higher.
+    latest: BTreeMap<GroupName, Vec<(TopicPartition, u64)>>,
     refresh_at: Option<Instant>,
     /// Oldest first.
     waiting: VecDeque<Reading>,
@@ -87,6 +89,7 @@ impl Copier {
         let written = self.write_passed(mirror).await;
         let written = self.write_lower_bounds(mirror).await.and(written);
         let (reading, outcome) = self.read(mirror, false).await?;
+        let written = self.write_rewinds(mirror, &reading).await.and(written);
         if !reading.groups.is_empty() && self.waiting.back().is_none_or(|last| last.groups != reading.groups) {
             self.waiting.truncate(WAITING_MAX - 1);
             self.waiting.push_back(reading);
@@ -105,6 +108,35 @@ impl Copier {
             Some(reading) => self.write(mirror, reading).await,
             None => Ok(()),
         }
+    }
+
+    /// Lowers the copies of the groups that the source has rewound, or may have before this copier started.
+    async fn write_rewinds(&mut self, mirror: &Mirror<'_>, reading: &Reading) -> Result<()> {
+        let positions = |offsets: &[CommitOffset]| {
+            Vec::from_iter(offsets.iter().map(|commit| (partition_of(commit), commit.offset)))
+        };
+        let mut rewound = BTreeMap::new();
+        for (group, offsets, _) in reading.groups.iter().filter(|_| mirror.node.can_rejoin()) {
+            let is_lower = |latest: &[(TopicPartition, u64)], commit: &CommitOffset| {
+                let index = latest.binary_search_by_key(&partition_of(commit), |(partition, _)| *partition);
+                index.is_ok_and(|index| commit.offset < latest[index].1)
+            };
+            match self.latest.get_mut(group) {
+                Some(latest) if !offsets.iter().any(|commit| is_lower(latest, commit)) => *latest = positions(offsets),
+                _ => drop(rewound.insert(group, offsets)),
+            }
+        }
+        self.copied.retain(|group, _| !rewound.contains_key(group));
+        self.waiting.iter_mut().for_each(|older| older.groups.retain(|(group, ..)| !rewound.contains_key(group)));
+
+        let write = async |(group, offsets): (&GroupName, &Vec<CommitOffset>)| {
+            let (version, mode) = (reading.version, OffsetCopyMode::UpperBound);
+            let request =
+                MirrorOffsets { group: group.clone(), version, takes_over: false, offsets: offsets.clone(), mode };
+            send(mirror.node, request).await.map(|_| (group.clone(), positions(offsets)))
+        };
+        let results: Vec<_> = stream::iter(rewound).map(write).buffer_unordered(CONCURRENT_GROUPS_MAX).collect().await;
+        results.into_iter().try_for_each(|result| result.map(|(group, latest)| drop(self.latest.insert(group, latest))))
     }
 
     /// Keeps the groups whose offsets wait from having none, or one that retention has passed.
@@ -150,6 +182,7 @@ impl Copier {
             self.refresh_at = Some(clock::now() + REFRESH_INTERVAL);
             self.copied.clear();
             self.configs.clear();
+            self.bounded.clear();
         }
 
         // The offsets would create a group with another start position.
@@ -162,6 +195,7 @@ impl Copier {
         let error = listed.error.or(failures.pop_first().map(|(_, error)| error));
         self.copied.retain(|group, _| groups.contains_key(group));
         self.bounded.retain(|group, _| groups.contains_key(group));
+        self.latest.retain(|group, _| groups.contains_key(group));
         self.kept.retain(|group| groups.contains_key(group));
 
         let mut changed = Vec::new();

@@ -28,13 +28,7 @@ pub(crate) fn restores_offsets(node: &Node, link: &Link) -> bool {
 }
 
 /// Gives the groups the offsets with which they continue in these topics, or in all, after a promotion.
-pub(crate) async fn prepare_promotion(
-    node: &Node,
-    name: &str,
-    link: &Link,
-    topics: &[TopicName],
-    is_forced: bool,
-) -> Result<()> {
+pub(crate) async fn prepare_promotion(node: &Node, name: &str, link: &Link, topics: &[TopicName]) -> Result<()> {
     if !follows_source(node, link) {
         return Ok(());
     }
@@ -43,7 +37,6 @@ pub(crate) async fn prepare_promotion(
         |id: &TopicId| topics.is_empty() || metadata.name_of(*id).is_some_and(|name| topics.contains(name));
     let promoted: BTreeSet<_> = metadata.mirrors.attached_to(name).map(|(id, _)| id).filter(is_promoted).collect();
     let has_set_results_aside = link.was_primary && metadata.mirrors.has_side_topics(name);
-    let may_await_source = link.was_primary && is_forced;
 
     for_all_groups(node, async |group, mut offsets| {
         offsets.retain(|offset| promoted.contains(&offset.topic));
@@ -54,7 +47,7 @@ pub(crate) async fn prepare_promotion(
         let own = change(offsets.clone(), OffsetCopyMode::Promote, restores).await?;
 
         // The source has no offsets in their place. A group that it does not know at all may have moved here for good.
-        let is_known = own.len() < offsets.len() && !may_await_source;
+        let is_known = own.len() < offsets.len();
         if restores && !own.is_empty() && (is_known || has_set_results_aside) {
             let starts = log_starts(node, &own).await?;
             change(starts.clone(), OffsetCopyMode::Follow, true).await?;

@@ -188,7 +188,7 @@ impl Attempt {
 
         self.obstacle.replace("copying the last group offsets and users".into());
         copy_final_state(mirror, &[]).await?;
-        own_offsets::prepare_promotion(node, name, link, &[], false).await?;
+        own_offsets::prepare_promotion(node, name, link, &[]).await?;
         source.alter(name, MirrorChange::Drain(HandOver { is_final: true, ..request })).await?;
         let promoted = LinkState::Promoted { is_forced: false, is_reversed: false };
         node.edit(name, MirrorEdit::SetState(promoted, link.since)).await?;

@@ -161,6 +161,7 @@ impl Link<'_> {
             if let Some(comparison) = &mut fetched.comparison {
                 follower.verify_history(wanted, comparison).await;
             }
+            follower.verify_end(wanted, fetched).await;
             return markers::restore(follower, &self.source, wanted, fetched).await;
         };
         let is_usable = history::keep_shared(fetched, wanted.position.offset, shared_end);

@@ -77,6 +77,9 @@ pub(super) struct Fetches {
     /// When the source last sent records.
     pub(super) served_at: Option<Instant>,
     compared_at: Option<Instant>,
+    /// Whether the last record has been compared since the last failure. A source that restarts on older disks may reuse
+    /// both its offsets and its leader epochs.
+    is_end_verified: bool,
     /// The start of the last successful fetch.
     pub(super) succeeded_at: Option<Instant>,
     /// When the source's records or queues were last seen to change.
@@ -135,7 +138,10 @@ impl Follower {
             state,
             leader_epoch: handle.watermarks().epoch,
             created_at: clock::now(),
-            fetches: RefCell::default(),
+            fetches: RefCell::new(Fetches {
+                queues: QueueCopy::new(&metadata.topic(topic)?.settings),
+                ..Fetches::default()
+            }),
             handle,
         })
     }
@@ -175,7 +181,7 @@ impl Follower {
         let mut fetches = self.fetches.borrow_mut();
         let delay = if error.is_transient() { RETRY_DELAY } else { STOPPED_RETRY_DELAY };
         fetches.due_at = fetches.due_at.max(Some(clock::now() + delay));
-        fetches.error = Some(error);
+        (fetches.error, fetches.is_end_verified) = (Some(error), false);
     }
 
     /// Records why the partition may not be fetched. It keeps trying.
@@ -205,6 +211,12 @@ impl Follower {
             return None;
         }
 
+        let wants_checksum = !fetches.is_end_verified && progress.has_started && self.shared_end.is_none();
+        // The last record is read from the log.
+        if wants_checksum && fetches.appending_since.is_some() {
+            return None;
+        }
+
         let interval = if self.is_switching_over() { SWITCHOVER_POLL_INTERVAL } else { COMPARISON_INTERVAL };
         let mut request = FetchPartition {
             name: self.source_name.clone(),
@@ -212,14 +224,18 @@ impl Follower {
             leader,
             position,
             bytes_max,
-            wants_comparison: !progress.has_started || fetches.compared_at.is_none_or(|at| now >= at + interval),
+            wants_comparison: wants_checksum
+                || !progress.has_started
+                || fetches.compared_at.is_none_or(|at| now >= at + interval),
             queues_checksum: fetches.queues.checksum_to_send().filter(|_| self.shared_end.is_none()),
             promoted_at: (!progress.has_started && position.offset > 0).then_some(progress.promoted_at),
+            wants_checksum,
         };
         if self.state == MirrorState::Promoted {
             fetches.due_at = Some(now + WATCH_INTERVAL);
             let position = Position { offset: progress.promoted_at, epoch: None };
-            request = FetchPartition { position, bytes_max: 1, queues_checksum: None, ..request };
+            request =
+                FetchPartition { position, bytes_max: 1, queues_checksum: None, wants_checksum: false, ..request };
         }
         Some(request)
     }
@@ -261,6 +277,7 @@ impl Follower {
         }
 
         let now = clock::now();
+        fetches.is_end_verified = true;
         let has_new_queues =
             fetched.comparison.as_mut().is_some_and(|comparison| fetches.queues.observe(comparison, now));
         if fetches.source_end.replace(fetched.end) != Some(fetched.end) || has_new_queues {
@@ -372,7 +389,17 @@ impl Follower {
         own.log_start < own.high_watermark && !self.handle.has_open_transactions() && node.can_rejoin()
     }
 
-    /// Has a former primary share nothing with the source if the last batch that they should share differs.
+    /// Has the copy diverge as a whole if its last record differs from the source's.
+    pub(super) async fn verify_end(&self, wanted: &FetchPartition, fetched: &mut FetchedPartition) {
+        let at_source = fetched.comparison.as_ref().and_then(|comparison| comparison.shared_checksum);
+        if let Some(at_source) = at_source.filter(|_| wanted.wants_checksum && fetched.divergence.is_none())
+            && self.handle.checksum_before(wanted.position.offset).await.is_some_and(|own| own != at_source)
+        {
+            fetched.divergence = Some(Divergence { epoch: None, offset: 0 });
+        }
+    }
+
+    /// Has a former primary share nothing with the source if the last record that they should share differs.
     pub(super) async fn verify_history(&self, wanted: &FetchPartition, comparison: &mut SourcePartition) {
         let end = wanted.position.offset;
         let Some(shared_end) = wanted.promoted_at.and_then(|own| comparison.shared_end(end, own)) else { return };

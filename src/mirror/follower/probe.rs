@@ -171,6 +171,7 @@ fn to_request(leader: Leader, partition: &Partition) -> FetchPartition {
         wants_comparison: true,
         queues_checksum: None,
         promoted_at: None,
+        wants_checksum: false,
     }
 }
 

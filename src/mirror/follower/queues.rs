@@ -28,6 +28,8 @@ pub(super) struct QueueCopy {
     /// The checksum of the source's state, as last seen.
     at_source: u32,
     waiting: Option<Waiting>,
+    /// The ids of the queues here, as last seen.
+    ids: Vec<u64>,
 }
 
 /// A state that waits for the recovery point, and for the log to reach `end`.
@@ -39,6 +41,17 @@ struct Waiting {
 }
 
 impl QueueCopy {
+    pub(super) fn new(settings: &Settings) -> Self {
+        Self { ids: queue_ids(settings).collect(), ..Self::default() }
+    }
+
+    /// Starts anew if the queues have changed. A state names its queues, so it may be that of a predecessor.
+    pub(super) fn follow(&mut self, settings: &Settings) {
+        if !queue_ids(settings).eq(self.ids.iter().copied()) {
+            *self = Self { at_source: self.at_source, ..Self::new(settings) };
+        }
+    }
+
     pub(super) fn checksum_to_send(&self) -> Option<u32> {
         self.waiting.is_none().then_some(self.copied)
     }
@@ -71,6 +84,7 @@ impl QueueCopy {
         metadata: &Metadata,
         settings: &Settings,
     ) -> Result<Option<(MirrorStep, u32)>> {
+        self.follow(settings);
         let is_due = |waiting: &mut Waiting| waiting.end <= end && point.has_passed(waiting.read_at);
         let Some(Waiting { state, checksum, .. }) = self.waiting.take_if(is_due) else { return Ok(None) };
         let cursors: Vec<(GroupName, QueueCursor)> = decode(&state).map_err(|error| {
@@ -93,4 +107,8 @@ impl QueueCopy {
     pub(super) fn confirm(&mut self, checksum: u32) {
         self.copied = checksum;
     }
+}
+
+fn queue_ids(settings: &Settings) -> impl Iterator<Item = u64> {
+    settings.queue_configs().map(|(_, queue)| queue.spec.id)
 }

@@ -22,6 +22,9 @@ const RETENTION_DELAY: Duration = Duration::from_secs(90);
 impl Follower {
     /// Describes the partition, but for its open transactions. Losses up to `acknowledged_ms` are no problem.
     pub(crate) fn report(&self, metadata: &Metadata, acknowledged_ms: u64) -> MirroredPartition {
+        if let Some(topic) = metadata.topic(self.handle.partition().topic) {
+            self.fetches.borrow_mut().queues.follow(&topic.settings);
+        }
         let (fetches, progress) = (self.fetches.borrow(), self.progress());
         let is_promoted =
             matches!(self.state, MirrorState::Promoted | MirrorState::Reversed) && progress.role == MirrorRole::Primary;

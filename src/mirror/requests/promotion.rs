@@ -95,7 +95,7 @@ pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Pro
     }
 
     if *mode != PromotionMode::Switchover && state.is_mirror() {
-        match own_offsets::prepare_promotion(node, name, link, topics, is_forced).await {
+        match own_offsets::prepare_promotion(node, name, link, topics).await {
             Err(error) if is_forced => plan.notes.push(format!(
                 "groups that have committed on this cluster may keep those offsets, and skip records: {error}"
             )),

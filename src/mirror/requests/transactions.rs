@@ -148,6 +148,7 @@ async fn find_commits(source: &Source, copy: &Copy<'_>, since_ms: u64) -> Result
             wants_comparison: false,
             queues_checksum: None,
             promoted_at: None,
+            wants_checksum: false,
         };
         let fetch = Fetch { leader: leader.node, wanted: &[wanted], bytes_max, wait_ms: 0 };
         Ok::<_, Error>(source.fetch(fetch).await?.partitions.pop().transpose()?.unwrap_or_default())

@@ -247,6 +247,7 @@ impl Highwater {
             epoch: it.position.epoch,
             queues_checksum: it.queues_checksum.filter(|_| it.wants_comparison),
             promoted_at: it.promoted_at,
+            wants_checksum: it.wants_checksum,
         };
         let partitions: Vec<_> = wanted.iter().zip(&due).filter(|(_, is_due)| **is_due).map(to_position).collect();
 

@@ -90,6 +90,8 @@ pub(crate) struct FetchPartition {
     pub(crate) queues_checksum: Option<u32>,
     /// See [`highwater_protocol::api::MirrorPosition::promoted_at`].
     pub(crate) promoted_at: Option<u64>,
+    /// See [`highwater_protocol::api::MirrorPosition::wants_checksum`].
+    pub(crate) wants_checksum: bool,
 }
 
 /// A partition at the source.

@@ -84,6 +84,9 @@ pub struct MirrorPosition {
     /// Until a former primary has compared its log: the end of that log at its own last promotion.
     #[serde(rename = "f", default, skip_serializing_if = "Option::is_none")]
     pub promoted_at: Option<u64>,
+    /// Whether the mirror wants a checksum of the last copied record.
+    #[serde(rename = "c", default, skip_serializing_if = "Not::not")]
+    pub wants_checksum: bool,
 }
 
 /// Response to [`CompareMirror`].
@@ -128,7 +131,8 @@ pub struct SourcePartition {
     /// That state, if the checksums differ. A large one is left out while the mirror lags, or the response is full.
     #[serde(rename = "q", skip_serializing_if = "Option::is_none")]
     pub queues: Option<Binary>,
-    /// For a former primary, a checksum of the last batch below [`shared_end`](Self::shared_end), if that can be read.
+    /// A checksum of the last copied record if that is wanted, or for a former primary, of the last one below
+    /// [`shared_end`](Self::shared_end). It is absent if the record cannot be read.
     #[serde(rename = "b", skip_serializing_if = "Option::is_none")]
     pub shared_checksum: Option<u32>,
     /// Whether compaction has kept all tombstones that were written since the promotion.

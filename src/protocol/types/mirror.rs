@@ -167,6 +167,10 @@ pub enum OffsetCopyMode {
     /// missing ones. Without `takes_over`, they are also stored as the source's. Needs feature level 5.
     #[serde(rename = "l")]
     LowerBound,
+    /// The offsets are those of the source, and are not due yet. They lower the copies, since a rewind skips no work.
+    /// Needs feature level 5.
+    #[serde(rename = "u")]
+    UpperBound,
 }
 
 impl OffsetCopyMode {

@@ -9,6 +9,8 @@ tests! {
     1: settled_job_outlives_its_retention_until_its_results_are_saved,
     1: settled_job_outlives_compaction_until_its_results_are_saved,
     1: group_whose_offset_is_not_saved_or_is_deleted_continues_at_the_log_start,
+    1: rewind_is_saved_while_positions_are_held_back,
+    1: rewind_is_saved_by_a_leader_that_has_saved_no_position_yet,
     1: positions_keep_advancing_in_a_topic_whose_records_never_fill_an_object,
 }
 
@@ -40,6 +42,20 @@ impl World {
             self.client.publish(Record::new(COPY, value(number))).await?;
         }
         Ok(())
+    }
+
+    async fn expect_saved_rewind(&self, restarts: bool) -> Result<()> {
+        self.start_pipeline(tiered(ORDERS)).await?;
+        self.client.admin().reset_group(&AUDIT, &[ORDERS], Position::Offset(3)).await?;
+        sleep(2 * TWO_ROUNDS).await;
+
+        self.write_unsaved_results().await?;
+        if restarts {
+            self.restart(NodeId(1)).await;
+        }
+        self.client.admin().reset_group(&AUDIT, &[ORDERS], Position::Offset(1)).await?;
+        sleep(2 * TWO_ROUNDS).await;
+        self.expect_restore_at(1).await
     }
 
     /// Restores the cluster, and checks that its queue and its consumer group continue with this record.
@@ -125,6 +141,14 @@ async fn group_whose_offset_is_not_saved_or_is_deleted_continues_at_the_log_star
     let named = notes.iter().filter_map(|note| Some(note.split_once("their results may be missing: ")?.1));
     ensure!(named.eq(["billing on orders", "audit"]), "{notes:?}");
     Ok(())
+}
+
+async fn rewind_is_saved_while_positions_are_held_back(world: World) -> Result<()> {
+    world.expect_saved_rewind(false).await
+}
+
+async fn rewind_is_saved_by_a_leader_that_has_saved_no_position_yet(world: World) -> Result<()> {
+    world.expect_saved_rewind(true).await
 }
 
 async fn positions_keep_advancing_in_a_topic_whose_records_never_fill_an_object(world: World) -> Result<()> {

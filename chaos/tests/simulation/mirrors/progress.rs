@@ -228,13 +228,85 @@ fn group_and_queue_whose_first_positions_are_held_back_begin_at_the_log_start() 
 
 #[test]
 fn promotion_undoes_a_trial_read_in_a_topic_where_the_group_has_no_offset_at_the_source() {
+    for mode in [PromotionMode::Switchover, PromotionMode::Forced] {
+        on_pair(async |east, west| {
+            east.write(&RESULTS, &["first", "second"]).await;
+            east.commit(0).await;
+            for standby in [west, east] {
+                standby.wait_until_copied().await;
+                standby.switch_over().await;
+            }
+
+            west.wait_until_copied().await;
+            west.admin.reset_group(&AUDIT, &[RESULTS], Position::Offset(2)).await.unwrap();
+            west.promote(mode).await;
+            sleep(COPY_TIME).await;
+            assert_eq!(west.admin.committed(&AUDIT, &RESULTS).await.unwrap()[&0], 0, "{mode:?}");
+        });
+    }
+}
+
+#[test]
+fn rewind_of_a_group_is_not_held_back() {
     on_pair(async |east, west| {
-        east.write(&RESULTS, &["first", "second"]).await;
-        east.commit(0).await;
+        east.write(&ORDERS, &["first", "second", "third"]).await;
+        east.commit(2).await;
         west.wait_until_copied().await;
-        west.admin.reset_group(&AUDIT, &[RESULTS], Position::Offset(2)).await.unwrap();
-        west.switch_over().await;
-        assert_eq!(west.admin.committed(&AUDIT, &RESULTS).await.unwrap()[&0], 0);
+
+        let first = east.begin(&RESULTS).await;
+        east.commit(3).await;
+        sleep(COPY_TIME).await;
+        let _second = east.begin(&RESULTS).await;
+        east.commit(1).await;
+        sleep(COPY_TIME).await;
+        assert_eq!(west.committed().await, Some(1));
+
+        // The offset from before the rewind would be due now.
+        first.commit().await.unwrap();
+        sleep(COPY_TIME).await;
+        east.stop();
+        west.promote(PromotionMode::Forced).await;
+        assert_eq!(west.committed().await, Some(1));
+    });
+}
+
+#[test]
+fn queue_that_is_added_again_does_not_get_the_state_of_its_predecessor() {
+    on_pair(async |east, west| {
+        let queue = NewQueue::new(BILLING, [ORDERS]).start(Position::Earliest);
+        east.admin.ensure_queue(queue.clone()).await.unwrap();
+        east.write(&ORDERS, &["first", "second", "third"]).await;
+        assert_eq!(east.next_job().await, "first");
+        west.wait_until_copied().await;
+
+        let first = east.begin(&RESULTS).await;
+        assert_eq!(east.next_job().await, "second");
+        sleep(COPY_TIME).await;
+        let _second = east.begin(&RESULTS).await;
+        east.admin.alter_topic(&ORDERS, vec![(queue.setting().0, None)], 0).await.unwrap();
+        east.admin.ensure_queue(queue).await.unwrap();
+        sleep(COPY_TIME).await;
+
+        first.commit().await.unwrap();
+        sleep(COPY_TIME).await;
+        east.stop();
+        west.promote(PromotionMode::Forced).await;
+        assert_eq!(west.next_job().await, "first");
+    });
+}
+
+#[test]
+fn held_back_group_that_is_deleted_on_the_standby_gets_the_log_start_again() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["first", "second"]).await;
+        east.admin.delete_topic(&RESULTS).await.unwrap();
+        east.admin.create_topic(NewTopic::new(RESULTS).partitions(1)).await.unwrap();
+        east.commit(1).await;
+        sleep(COPY_TIME).await;
+
+        west.admin.delete_group(&AUDIT).await.unwrap();
+        sleep(COPY_TIME * 4).await;
+        assert_eq!(west.committed().await, Some(0));
     });
 }
 

@@ -275,3 +275,20 @@ fn primary_that_is_promoted_by_force_does_not_yield_to_a_stale_cluster() {
         assert_eq!(east.values(&ORDERS).await, ["live"]);
     });
 }
+
+#[test]
+fn copy_that_begins_within_a_batch_is_not_taken_for_different() {
+    on_cluster(1, async |first| {
+        let west = Site::new(first.start_second_cluster().await).await;
+        let east = Site::new(first).await;
+        east.admin.create_topic(NewTopic::new(ORDERS).partitions(1)).await.unwrap();
+        let records = (0..10).map(|number| east.client.publish(Record::new(ORDERS, number.to_string())));
+        futures_util::future::try_join_all(records).await.unwrap();
+        east.admin.delete_records(&ORDERS, 0, 7).await.unwrap();
+
+        west.mirror(&east).await;
+        west.switch_over().await;
+        east.wait_until_copied().await;
+        assert!(east.admin.describe_topic(&SIDE_TOPIC).await.is_err());
+    });
+}

@@ -1,7 +1,7 @@
 //! A source, or a topic of it, that is no longer what the standby has copied.
 
 use super::{pair::*, *};
-use highwater::{NewTopic, NodeId, Position, types::security::UserName};
+use highwater::{NewTopic, NodeId, Position, Record, types::security::UserName};
 
 #[test]
 fn empty_cluster_at_the_address_of_the_source_changes_nothing() {
@@ -53,5 +53,29 @@ fn topic_that_is_undeleted_under_another_name_gets_its_own_offsets() {
         sleep(Duration::from_secs(60)).await;
         let problems = status(&east.admin).await.unwrap().all_problems();
         assert!(!problems.concat().contains("created again"), "{problems:?}");
+    });
+}
+
+#[test]
+fn source_that_starts_twice_from_one_disk_snapshot_stops_the_copy() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["shared"]).await;
+        east.stop();
+        let snapshot = east.cluster.disk(NodeId(1)).snapshot();
+        east.start().await;
+        east.write(&ORDERS, &["only on the standby"]).await;
+        west.wait_until_copied().await;
+
+        west.stop();
+        east.stop();
+        east.cluster.restore_disk(NodeId(1), &snapshot);
+        east.start().await;
+        let client = east.cluster.client().await;
+        for value in ["other", "further"] {
+            client.publish(Record::new(ORDERS, value)).await.unwrap();
+        }
+        west.start().await;
+        wait_for_status(&west.admin, |status| status.all_problems().concat().contains("differ")).await.unwrap();
+        assert_eq!(west.values(&ORDERS).await, ["shared", "only on the standby"]);
     });
 }

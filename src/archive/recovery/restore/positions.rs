@@ -94,7 +94,7 @@ impl Restore<'_> {
                         offsets[index].offset = start;
                         overtaken.insert(name.clone());
                     }
-                    Some(_) => {}
+                    Some(&index) => offsets[index].offset = offsets[index].offset.min(commit.offset.max(start)),
                     None => offsets.push(CommitOffset { offset: start, ..commit }),
                 }
             }

@@ -58,6 +58,13 @@ impl PartitionProgress {
                 }
                 (own.is_none() && self.committed.as_ref().is_none_or(is_lower)).then_some(copy)
             }
+            OffsetCopyMode::UpperBound => {
+                let is_higher = |known: &OffsetAndMetadata| known.offset > copy.offset;
+                if self.at_source.as_deref().is_some_and(is_higher) {
+                    return self.select_copy(copy, OffsetCopyMode::Follow, takes_over);
+                }
+                (own.is_none() && self.committed.as_ref().is_some_and(is_higher)).then_some(copy)
+            }
             OffsetCopyMode::Promote => {
                 let OffsetAndMetadata { offset, leader_epoch, metadata } = *self.at_source.take()?;
                 takes_over.then_some(CommitOffset { partition: copy.partition, offset, leader_epoch, metadata })

@@ -145,6 +145,9 @@ pub struct LinkedTopic {
     /// The records that are still to be copied from a side topic. Until then, the topic is a mirror in any state.
     #[serde(rename = "h", skip_serializing_if = "Option::is_none")]
     pub history: Option<SharedHistory>,
+    /// The id that each queue has at the source, by the name of its setting. It is stored from feature level 5 on.
+    #[serde(rename = "q", skip_serializing_if = "OrdMap::is_empty")]
+    pub queue_ids: OrdMap<String, u64>,
 }
 
 /// The records that a side topic shares with the source.

@@ -18,8 +18,10 @@ use highwater_protocol::{
     types::{
         NodeId, TopicId, TopicName,
         mirror::{Binary, HandOver, MirrorConfig, MirrorState},
+        settings::parse_queue_setting,
     },
 };
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -220,10 +222,12 @@ impl ControllerMachine {
             MirrorEdit::AddTopic(create, source_id, settings_checksum) => {
                 let (id, settings) = (create.id, create.settings.iter().map(|(name, _)| name.clone()).collect());
                 if !self.metadata.names.contains_key(&id) {
+                    let queue_ids = self.source_queue_ids(&create.settings);
                     self.create_topic(create)?;
                     self.unlink_copies_of(name, source_id);
+                    let link = name.into();
                     let linked =
-                        LinkedTopic { link: name.into(), source_id, settings, settings_checksum, ..Default::default() };
+                        LinkedTopic { link, source_id, settings, settings_checksum, queue_ids, ..Default::default() };
                     self.edit_metadata().mirrors.topics.insert(id, linked);
                 }
             }
@@ -283,13 +287,29 @@ impl ControllerMachine {
         let FollowTopic { id, settings, checksum, partitions, avoid } = follow;
         let Some((name, _, linked)) = self.attached_topic(link, id) else { return Ok(()) };
 
-        let followed: imbl::OrdSet<String> = settings.iter().map(|(name, _)| name.clone()).collect();
+        // A queue that the source has removed and added again must not keep its progress.
+        let queue_ids = self.source_queue_ids(&settings);
+        let replaced = queue_ids.iter().filter(|(name, id)| linked.queue_ids.get(*name).is_some_and(|old| old != *id));
+        let replaced: Vec<_> = replaced.map(|(name, _)| (name.clone(), None)).collect();
+        let before = self.metadata.clone();
+        if !replaced.is_empty() {
+            let avoid = BTreeSet::new();
+            self.alter_topic(AlterTopic { name: name.clone(), settings: replaced, partitions: 0, avoid })?;
+        }
+
+        let followed: OrdSet<String> = settings.iter().map(|(name, _)| name.clone()).collect();
         let removed = linked.settings.iter().filter(|name| !followed.contains(*name)).map(|name| (name.clone(), None));
         let settings = removed.chain(settings.into_iter().map(|(name, value)| (name, Some(value)))).collect();
-        self.alter_topic(AlterTopic { name, settings, partitions, avoid })?;
+        self.alter_topic(AlterTopic { name, settings, partitions, avoid }).inspect_err(|_| self.metadata = before)?;
 
-        let linked = LinkedTopic { settings: followed, settings_checksum: checksum, ..linked };
+        let linked = LinkedTopic { settings: followed, settings_checksum: checksum, queue_ids, ..linked };
         self.edit_metadata().mirrors.topics.insert(id, linked);
         Ok(())
+    }
+
+    fn source_queue_ids(&self, settings: &[(String, String)]) -> OrdMap<String, u64> {
+        let to_id =
+            |(name, value): &(String, String)| Some((name.clone(), parse_queue_setting(name, value)?.1.spec.id));
+        settings.iter().filter(|_| self.feature_level >= limits::MIRROR_REJOIN_SINCE).filter_map(to_id).collect()
     }
 }

@@ -36,6 +36,7 @@ const VERSIONS: [(i16, i16, i16); 10] = [
     (32, 2, 4),
     (50, -1, 0),
 ];
+pub const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 pub const GROUP_AUTHORIZATION_FAILED: i16 = 30;
 const UNKNOWN_LEADER_EPOCH: i16 = 75;
 
@@ -60,6 +61,8 @@ pub struct State {
     pub hides_groups: bool,
     /// Whether a partition of `__consumer_offsets` has no leader.
     pub lacks_coordinator: bool,
+    /// Whether the user may not describe that topic.
+    pub hides_coordinators: bool,
     /// The number of groups above which a response with their offsets claims to be huge.
     pub groups_per_response_max: Option<usize>,
     /// Whether the broker has the requests of Kafka 2.4, and no topic ids.
@@ -324,8 +327,9 @@ impl State {
         if request.topics.iter().flatten().any(|topic| topic.name.as_deref() == Some("__consumer_offsets")) {
             let leader_id = if self.lacks_coordinator { -1 } else { 1 };
             let partitions = vec![construct!(MetadataResponsePartition { leader_id })];
-            let topics =
-                vec![construct!(MetadataResponseTopic { name: Some("__consumer_offsets".into()), partitions })];
+            let error_code = if self.hides_coordinators { TOPIC_AUTHORIZATION_FAILED } else { 0 };
+            let name = Some("__consumer_offsets".into());
+            let topics = vec![construct!(MetadataResponseTopic { name, partitions, error_code })];
             return construct!(MetadataResponse { topics });
         }
 

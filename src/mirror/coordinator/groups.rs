@@ -74,11 +74,7 @@ pub(crate) struct Copier {
 /// ended.
 pub(super) async fn copy_final(mirror: &Mirror<'_>, topics: &[TopicName]) -> Result<Outcome> {
     let mut copier = Copier::default();
-    let (mut reading, outcome) = copier.read(mirror, true).await?;
-    let metadata = mirror.node.metadata();
-    let is_final = |id: TopicId| topics.is_empty() || metadata.name_of(id).is_some_and(|name| topics.contains(name));
-    reading.groups.iter_mut().for_each(|(_, offsets, _)| offsets.retain(|offset| is_final(offset.topic)));
-
+    let (reading, outcome) = copier.read(mirror, selection(mirror, topics), true).await?;
     copier.write(mirror, reading).await?;
     outcome.map(|outcome| copier.with_note(mirror, outcome))
 }
@@ -88,7 +84,7 @@ impl Copier {
     pub(crate) async fn copy(&mut self, mirror: &Mirror<'_>) -> Result<Outcome> {
         let written = self.write_passed(mirror).await;
         let written = self.write_lower_bounds(mirror).await.and(written);
-        let (reading, outcome) = self.read(mirror, false).await?;
+        let (reading, outcome) = self.read(mirror, selection(mirror, &[]), false).await?;
         let written = self.write_rewinds(mirror, &reading).await.and(written);
         if !reading.groups.is_empty() && self.waiting.back().is_none_or(|last| last.groups != reading.groups) {
             self.waiting.truncate(WAITING_MAX - 1);
@@ -168,9 +164,13 @@ impl Copier {
     }
 
     /// Copies the configs, and returns the changed offsets. The outcome is an error if those of some group are missing.
-    async fn read(&mut self, mirror: &Mirror<'_>, is_final: bool) -> Result<(Reading, Result<Outcome>)> {
+    async fn read(
+        &mut self,
+        mirror: &Mirror<'_>,
+        mut selection: Selection,
+        is_final: bool,
+    ) -> Result<(Reading, Result<Outcome>)> {
         let metadata = mirror.node.metadata();
-        let mut selection = selection(mirror);
         selection.customized.extend(self.customized.keys().cloned());
         if was_primary(mirror) {
             selection.customized.extend(metadata.group_settings.by_group().keys().cloned());
@@ -360,11 +360,16 @@ async fn merge_config(
     Ok(copier.import_config(&merged, true).await?.or_else(|| (merged != *group).then(kept)))
 }
 
-pub(crate) fn selection(mirror: &Mirror<'_>) -> Selection {
+/// Selects the groups of these topics of a mirror, or of all.
+pub(crate) fn selection(mirror: &Mirror<'_>, topics: &[TopicName]) -> Selection {
     let metadata = mirror.node.metadata();
     let mut selection = Selection::default();
     for (id, linked) in metadata.mirrors.attached_to(mirror.name) {
         let Some((name, topic)) = metadata.name_of(id).zip(metadata.topic(id)) else { continue };
+        if !topics.is_empty() && !topics.contains(name) {
+            continue;
+        }
+
         let queues = topic.settings.queue_configs().filter(|(group, queue)| {
             matches!(queue.protocol(name, group), QueueProtocol::Kafka | QueueProtocol::RocketMq)
                 && !queue.is_schedule()

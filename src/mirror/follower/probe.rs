@@ -29,6 +29,7 @@ const CONCURRENT_FETCHES_MAX: usize = 4;
 /// A source exceeds [`PARTITION_BYTES_MAX`] only for the first partition of a fetch, so the others may need another
 /// one.
 const PARTITIONS_PER_FETCH_MAX: usize = 16;
+const TOPICS_PER_FETCH_MAX: usize = 200;
 const PARTITION_BYTES_MAX: u32 = 32 << 10;
 const FETCH_BYTES_MAX: u32 = 512 << 10;
 /// The memory after which the conversion of a partition's records stops, in bytes.
@@ -102,7 +103,32 @@ pub(crate) async fn probe(
     }
 }
 
+/// Tests the right to read each topic by a fetch beyond its end. That transfers no records, so no quota delays it.
+async fn try_rights(source: &Source, partitions: &mut [Partition]) {
+    let first = partitions.iter_mut().filter(|partition| partition.id.partition == 0);
+    let mut first: Vec<_> = first.filter_map(|partition| Some((partition.leader?, partition))).collect();
+    first.sort_by_key(|(leader, _)| leader.node);
+
+    let by_leader = first.chunk_by_mut(|a, b| a.0.node == b.0.node);
+    for some in by_leader.flat_map(|partitions| partitions.chunks_mut(TOPICS_PER_FETCH_MAX)) {
+        let position = Position { offset: i64::MAX.cast_unsigned(), epoch: None };
+        let wanted =
+            some.iter().map(|(leader, partition)| FetchPartition { position, ..to_request(*leader, partition) });
+        let wanted: Vec<_> = wanted.collect();
+        let request = Fetch { leader: some[0].0.node, wanted: &wanted, bytes_max: FETCH_BYTES_MAX, wait_ms: 0 };
+        let Ok(response) = source.fetch(request).await else { return };
+        for ((_, partition), fetched) in some.iter_mut().zip(response.partitions) {
+            partition.outcome = fetched.err().filter(|error| !error.is_transient()).map(Err);
+        }
+    }
+}
+
 async fn try_all(node: &Node, source: &Source, partitions: &mut [Partition]) {
+    // The time may not suffice for the records of all of them.
+    if partitions.len() > PARTITIONS_PER_FETCH_MAX {
+        try_rights(source, partitions).await;
+    }
+
     for attempt in 0..ATTEMPTS_MAX {
         let mut open: Vec<_> = partitions.iter_mut().filter(|partition| partition.is_open()).collect();
         if open.is_empty() {

@@ -190,7 +190,7 @@ async fn check_patterns(mirror: &Mirror<'_>, plan: &mut MirrorPlan) -> Result<()
 
 /// Reads the groups of the topics. A failure that lasts would also stop the promotion.
 async fn check_groups(mirror: &Mirror<'_>, topics: &[&Topic], plan: &mut MirrorPlan) -> Result<()> {
-    let mut selection = groups::selection(mirror);
+    let mut selection = groups::selection(mirror, &[]);
     selection.topics.extend(topics.iter().filter_map(|topic| Some((topic.id, topic.name.parse().ok()?))));
     let groups = mirror.source.groups(&selection, false).await?;
 

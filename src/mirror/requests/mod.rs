@@ -1,6 +1,7 @@
 //! Serves the requests that change and describe mirrors. The broker has authorized them.
 
 mod check;
+mod offsets;
 mod plans;
 mod promotion;
 mod transactions;

@@ -2,7 +2,7 @@
 
 use super::{
     check::{old_source_note, omissions},
-    plans, require,
+    offsets, plans, require,
 };
 use crate::{
     COMMAND_TIMEOUT, Node, POLL_INTERVAL,
@@ -159,6 +159,9 @@ async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        if !plan.blockers.is_empty() && !promotion.topics.is_empty() {
+            plan.blockers.extend(offsets::find_delays(mirror, Duration::from_millis(QUIET_MS)).await?);
+        }
     }
 
     for Surveyed { topic, edit } in topics::survey(mirror).await?.into_iter().filter(|it| is_selected(&it.topic.name)) {
@@ -183,7 +186,12 @@ async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan
     security::check(mirror, &mut plan.blockers).await?;
     // A switchover waits for the transactions that hold offsets.
     let is_final = promotion.mode != PromotionMode::Switchover;
-    let Groups { groups, error, .. } = mirror.source.groups(&groups::selection(mirror), is_final).await?;
+    let selection = groups::selection(mirror, &promotion.topics);
+    let Groups { groups, error, .. } = mirror.source.groups(&selection, is_final).await?;
+    if plan.blockers.is_empty() && !promotion.topics.is_empty() {
+        plan.blockers.extend(offsets::wait_for_results(mirror, &groups).await?);
+    }
+    plan.notes.extend(offsets::size_limit_note(mirror, &groups, &plan.topics));
     plan.blockers.extend(error.map(|error| format!("the group offsets cannot be read: {error}")));
     let active = groups
         .iter()
@@ -207,9 +215,11 @@ fn find_blocker(topic: &MirroredTopic, elapsed: Duration) -> Option<String> {
         _ if it.fetched_ms_ago.is_none_or(|ms| u128::from(ms) >= elapsed.as_millis()) => {
             Some("it cannot be compared with the source now".into())
         }
-        _ if it.unchanged_ms < QUIET_MS => {
-            Some("the source is still changing; stop its producers and workers, or deny them access".into())
-        }
+        _ if it.unchanged_ms < QUIET_MS => Some(
+            "the source is still changing, or its last changes are held back; stop its producers and \
+                 workers, or deny them access"
+                .into(),
+        ),
         _ if it.source_end != Some(it.end) => Some(format!("{} records are still to be copied", it.lag().unwrap_or(0))),
         Some((producer, offset)) => Some(format!(
             "producer {} has a transaction open since offset {offset}; wait until the source commits or aborts it",

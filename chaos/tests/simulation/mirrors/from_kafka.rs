@@ -2,6 +2,7 @@
 
 mod checks;
 mod old_sources;
+mod promotion;
 
 use super::*;
 use highwater::{
@@ -10,7 +11,7 @@ use highwater::{
     testing::{AmqpMessage, AmqpSession, RocketmqConnection},
     types::{TransactionOutcome, security::AclFilter},
 };
-use highwater_chaos::scripted_kafka::{GROUP_AUTHORIZATION_FAILED, Kafka, Log, URL};
+use highwater_chaos::scripted_kafka::{GROUP_AUTHORIZATION_FAILED, Kafka, Log, TOPIC_AUTHORIZATION_FAILED, URL};
 use highwater_protocol::construct;
 use tokio::time::Instant;
 

@@ -7,7 +7,7 @@ use super::{
     versions::{OFFSET_FETCH_GROUPS_SINCE, OFFSET_FETCH_STABLE_SINCE},
 };
 use crate::{
-    error::{Error, Result, list, list_all, printable},
+    error::{Error, Result, list_all, printable},
     source::{Group, GroupOffset, Groups, Selection},
 };
 use futures_util::{StreamExt as _, stream};
@@ -16,7 +16,6 @@ use kafka_wire::{
     DescribeGroupsRequest, ListGroupsRequest, MetadataRequest, OffsetFetchRequest,
     list_groups_response::ListedGroup,
     metadata_request::MetadataRequestTopic,
-    metadata_response::MetadataResponseTopic,
     offset_fetch_request::OffsetFetchRequestGroup,
     offset_fetch_response::{
         OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
@@ -83,8 +82,10 @@ impl Kafka {
                 list_all(denied)
             ));
         }
-        let error = self.check_coordinators(selection, &mut groups.notes).await.err();
-        groups.error = groups.error.or(error);
+        match self.check_coordinators().await {
+            Ok(note) => groups.notes.extend(note),
+            Err(error) => groups.error = groups.error.or(Some(error)),
+        }
         match self.hides_groups().await {
             Ok(true) => groups.notes.push(format!(
                 "the source hides any groups that the mirror's user may not describe, and their offsets are not \
@@ -97,35 +98,24 @@ impl Kafka {
         Ok(groups)
     }
 
-    /// Fails if some groups have no coordinator, and so are in no listing. If that is hidden, notes the brokers that are down.
-    async fn check_coordinators(&self, selection: &Selection, notes: &mut Vec<String>) -> Result<()> {
+    /// Fails if some groups have no coordinator, and so are in no listing. Returns a note if that is hidden.
+    async fn check_coordinators(&self) -> Result<Option<String>> {
         if self.hides_coordinators_until.get() < Some(clock::now()) {
-            let offsets = self.describe([OFFSETS_TOPIC]).await?.pop().unwrap_or_default();
+            let topics = vec![construct!(MetadataRequestTopic { name: Some(OFFSETS_TOPIC.into()) })];
+            let request = construct!(MetadataRequest { topics: Some(topics), allow_auto_topic_creation: false });
+            let offsets = self.call_any(&request).await?.topics.pop().unwrap_or_default();
             if offsets.partitions.iter().any(|partition| partition.leader_id < 0) {
                 return Err(Error::Unavailable("a group coordinator of the source is unavailable".into()));
             }
             if offsets.error_code != TOPIC_AUTHORIZATION_FAILED {
-                return Ok(());
+                return Ok(None);
             }
             self.hides_coordinators_until.set(Some(clock::now() + RIGHTS_INTERVAL));
         }
-
-        let topics = self.describe(selection.topics.values().map(|name| name.as_str())).await?;
-        let replicas = topics.iter().flat_map(|topic| &topic.partitions).flat_map(|partition| &partition.replica_nodes);
-        let is_down = |id: &&i32| !self.brokers.borrow().contains_key(&id.cast_unsigned());
-        let down = list(BTreeSet::from_iter(replicas.filter(is_down)));
-        if !down.is_empty() {
-            notes.push(format!(
-                "groups whose offsets are only on these brokers, which are down, are not copied: {down}"
-            ));
-        }
-        Ok(())
-    }
-
-    async fn describe(&self, names: impl IntoIterator<Item = &str>) -> Result<Vec<MetadataResponseTopic>> {
-        let topics = names.into_iter().map(|name| construct!(MetadataRequestTopic { name: Some(name.into()) }));
-        let request = construct!(MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false });
-        Ok(self.call_any(&request).await?.topics)
+        Ok(Some(format!(
+            "the offsets of groups whose coordinator is down would be missing unnoticed; grant Describe on the topic \
+             {OFFSETS_TOPIC} to check that"
+        )))
     }
 
     /// Whether listings may lack groups. They are complete for a user who may describe the cluster.

@@ -7,7 +7,6 @@ use highwater::{
     types::security::{Acl, Operation, PatternType, Principal, ResourceType},
 };
 
-const TOPIC_AUTHORIZATION_FAILED: i16 = 29;
 const NOT_LEADER: i16 = 6;
 
 async fn principals(admin: &Admin, name: &str) -> Vec<String> {
@@ -39,6 +38,19 @@ fn check_fetches_and_converts_from_each_partition() {
 }
 
 #[test]
+fn check_tests_the_right_to_each_topic_even_if_it_runs_out_of_time() {
+    with_kafka(1, 700, async |it| {
+        (0..700).for_each(|partition| it.kafka.log(partition).append(1, &"x".repeat(40_000)));
+        it.kafka.create("orders.secret", 1);
+        it.kafka.state().topics.get_mut("orders.secret").unwrap().logs[0].error_code = TOPIC_AUTHORIZATION_FAILED;
+
+        let plan = it.check().await;
+        assert_contains(&plan.notes.join("\n"), "partitions were not tried");
+        assert_contains(&plan.blockers.join("\n"), "orders.secret/0: the source has refused a fetch");
+    });
+}
+
+#[test]
 fn check_outlasts_an_election_but_reports_a_partition_that_stays_unavailable() {
     with_kafka(1, 1, async |it| {
         it.kafka.log(0).error_code = NOT_LEADER;
@@ -54,11 +66,13 @@ fn check_outlasts_an_election_but_reports_a_partition_that_stays_unavailable() {
 #[test]
 fn check_notes_hidden_groups_and_schemas_that_are_not_selected() {
     with_kafka(1, 1, async |it| {
-        let warnings = ["the source hides any groups", "_schemas, which the mirror does not select"];
+        let warnings =
+            ["the source hides any groups", "whose coordinator is down", "_schemas, which the mirror does not select"];
         let notes = it.check().await.notes.join("\n");
         assert!(!warnings.iter().any(|warning| notes.contains(warning)), "{notes}");
 
         it.kafka.state().hides_groups = true;
+        it.kafka.state().hides_coordinators = true;
         it.kafka.create("_schemas", 1);
         let notes = it.check().await.notes.join("\n");
         warnings.iter().for_each(|warning| assert_contains(&notes, warning));

@@ -69,6 +69,8 @@ pub struct State {
     pub is_old: bool,
     /// While it is above 0, fetches get no records, but this throttle time.
     pub throttle_ms: i32,
+    /// The time that a fetch takes beyond that of other requests.
+    pub fetch_delay: Duration,
     /// The number of fetches so far, and the size that the last one has allowed.
     pub fetches: (usize, i32),
     pub is_down: bool,
@@ -248,7 +250,8 @@ impl Kafka {
         loop {
             let mut request = vec![0; stream.read_u32().await? as usize];
             stream.read_exact(&mut request).await?;
-            tokio::time::sleep(Duration::from_millis(100)).await;
+            let delay = if request[1] == 1 { self.state().fetch_delay } else { Duration::ZERO };
+            tokio::time::sleep(Duration::from_millis(100) + delay).await;
             if self.state().is_down {
                 return Ok(());
             }

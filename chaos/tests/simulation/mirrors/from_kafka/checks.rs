@@ -39,8 +39,8 @@ fn check_fetches_and_converts_from_each_partition() {
 
 #[test]
 fn check_tests_the_right_to_each_topic_even_if_it_runs_out_of_time() {
-    with_kafka(1, 700, async |it| {
-        (0..700).for_each(|partition| it.kafka.log(partition).append(1, &"x".repeat(40_000)));
+    with_kafka(1, 200, async |it| {
+        it.kafka.state().fetch_delay = Duration::from_secs(6);
         it.kafka.create("orders.secret", 1);
         it.kafka.state().topics.get_mut("orders.secret").unwrap().logs[0].error_code = TOPIC_AUTHORIZATION_FAILED;
 

@@ -416,7 +416,10 @@ impl Follower {
 
     /// Returns where the log of a former primary, which ends at `end`, begins to differ from that of the new one.
     fn compare_with_successor(&self, node: &Node, end: u64, fetched: &FetchedPartition) -> Result<Option<Divergence>> {
-        let Some(comparison) = &fetched.comparison else { return Ok(Some(Divergence { epoch: None, offset: 0 })) };
+        // The successor of a side topic shares none of the records that it has before its first fetch.
+        let Some(comparison) = fetched.comparison.as_ref().filter(|_| self.shared_end.is_none()) else {
+            return Ok(Some(Divergence { epoch: None, offset: 0 }));
+        };
         let not_promoted = || Error::Unavailable("the source has not promoted the partition yet".into());
         let shared_end = comparison.shared_end(end, self.progress().promoted_at).ok_or_else(not_promoted)?;
 

@@ -44,7 +44,8 @@ impl Follower {
         if self.shared_end.is_some() {
             // The source has aborted the transactions that are open here, and the side topic may have committed them.
             let is_done = self.has_history(&fetches, metadata) || progress.diverged_at.is_some();
-            return construct!(MirroredPartition { recovered_to: is_done.then_some(watermarks.last_stable), ..own });
+            let shared_end = watermarks.last_stable.min(progress.diverged_at.unwrap_or(u64::MAX));
+            return construct!(MirroredPartition { recovered_to: is_done.then_some(shared_end), ..own });
         }
 
         let ms_ago = |at: Instant| millis(clock::now() - at);

@@ -213,6 +213,12 @@ impl Mirrors {
         }
     }
 
+    /// Whether a mirror has created a topic, which has never taken writes.
+    pub fn is_new_copy(&self, topic: TopicId) -> bool {
+        self.role_of(topic) == MirrorRole::Mirror
+            && self.topics.get(&topic).is_some_and(|linked| !linked.was_primary || linked.history.is_some())
+    }
+
     /// Whether a topic takes writes, but leases no further jobs: the first step of the other cluster's switchover.
     pub fn pauses_leases(&self, topic: TopicId) -> bool {
         self.find(topic).is_some_and(|(linked, link)| linked.detached.is_none() && link.keeps_writers)

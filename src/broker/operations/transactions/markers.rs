@@ -186,6 +186,12 @@ impl Broker {
                     Recipient::Coordinator(group) => self.groups.resolve_offsets(GroupId(group), marker).await.is_ok(),
                     Recipient::Partition(partition) => {
                         let Some(handle) = self.partitions.find_even_if_deleted(partition) else { return false };
+                        // A new copy does not know its role yet, and would give the marker an offset of the source.
+                        let is_copy =
+                            self.controller.with_metadata(|metadata| metadata.mirrors.is_new_copy(partition.topic));
+                        if is_copy && !handle.has_open_transactions() {
+                            return true;
+                        }
                         let reply = handle.end_transaction(&marker, self.env.now_ms()).await;
                         reply.is_ok_and(|reply| !matches!(reply, Reply::Rejected(_)))
                     }

@@ -200,6 +200,9 @@ impl Operator {
         self.history.borrow_mut().destroyed.extend(destroyed);
 
         self.newest = self.newest.start_second_cluster().await;
+        // Its clock begins where that of the first cluster did.
+        let behind_ms = self.primary.site.cluster.now_ms() - self.newest.now_ms();
+        self.newest.advance_wall_clock(Duration::from_millis(behind_ms));
         self.standby = Member { site: Rc::new(Site::new(self.newest.clone()).await), clients: None };
         self.standby.site.mirror(&self.primary.site).await;
         Ok(())

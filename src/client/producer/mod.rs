@@ -6,6 +6,7 @@
 
 #[cfg(feature = "node")]
 mod feeder;
+mod identity;
 mod receipt;
 mod sender;
 mod window;
@@ -30,6 +31,7 @@ use highwater_protocol::{
     clock, limits,
     types::{AckLevel, TopicId, TopicPartition},
 };
+use identity::SharedIdentity;
 use parking_lot::Mutex;
 use receipt::Destination;
 use sender::{PartitionBuffer, PartitionSender};
@@ -43,7 +45,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::Semaphore;
 use window::{BatchSettings, ProducerIdentity, RecordRef, SendWindow};
 
 /// Maximum number of batches that an idempotent producer has in flight per partition. A partition remembers as many
@@ -160,7 +162,7 @@ impl Builder {
             buffer_bytes: self.buffer_bytes,
             trace_source: self.trace_source,
             buffer_permits: Arc::new(Semaphore::new(self.buffer_bytes)),
-            identity: Arc::default(),
+            identity: Mutex::default(),
             unreported,
             next_sweep_len: AtomicUsize::new(0),
             buffers: Mutex::default(),
@@ -189,8 +191,7 @@ struct ProducerState {
     buffer_bytes: usize,
     trace_source: Option<TraceSource>,
     buffer_permits: Arc<Semaphore>,
-    /// The producer id, which is requested when it is first needed.
-    identity: Arc<OnceCell<ProducerIdentity>>,
+    identity: Mutex<SharedIdentity>,
     unreported: Arc<UnreportedFailures>,
     buffers: Mutex<BTreeMap<TopicPartition, Arc<PartitionBuffer>>>,
     /// The number of buffers from which a new topic starts a search for deleted ones.
@@ -461,7 +462,8 @@ impl ProducerState {
             let wake = window.wake_signal();
             let window = Mutex::new(window);
             let buffer = Arc::new(PartitionBuffer { destination, window, wake, closing: AtomicBool::new(false) });
-            let sender = PartitionSender::new(buffer.clone(), self.client.clone(), self.identity.clone(), self.ack);
+            let identity = self.identity.lock().for_window(&topic.name, is_new_topic);
+            let sender = PartitionSender::new(buffer.clone(), self.client.clone(), identity, self.ack);
             self.client.host.spawn(Box::pin(sender.run()));
             buffer
         });

@@ -292,3 +292,21 @@ fn copy_that_begins_within_a_batch_is_not_taken_for_different() {
         assert!(east.admin.describe_topic(&SIDE_TOPIC).await.is_err());
     });
 }
+
+#[test]
+fn producer_that_outlives_a_rejoin_is_not_taken_for_repeating_its_first_record() {
+    on_pair(async |east, west| {
+        east.write(&ORDERS, &["shared"]).await;
+        west.wait_until_copied().await;
+        west.pause().await;
+        east.write(&ORDERS, &["unmirrored"]).await;
+        west.promote(PromotionMode::Forced).await;
+        wait_for_side_topic(east).await;
+        east.wait_until_copied().await;
+        east.switch_over().await;
+
+        // The first attempts may still go to the side topic.
+        wait_for("a write", async || east.client.publish(Record::new(ORDERS, "new")).await.ok()).await.unwrap();
+        assert_eq!(east.values(&ORDERS).await, ["shared", "new"]);
+    });
+}

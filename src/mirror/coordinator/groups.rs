@@ -434,17 +434,36 @@ async fn write(
 
 /// Sends any number of offsets to their group's coordinator. Returns those in whose place the group keeps its own.
 pub(super) async fn send(node: &Node, mut request: MirrorOffsets) -> Result<Vec<CommitOffset>> {
-    let coordinator = GroupCoordinator::new(node.client.admin(), request.group.clone());
     let mut kept = Vec::new();
     for offsets in std::mem::take(&mut request.offsets).chunks(OFFSETS_PER_REQUEST_MAX) {
-        let part = MirrorOffsets { offsets: offsets.to_vec(), ..request.clone() };
-        match coordinator.request(part.into()).await {
-            Ok(Message::Committed(committed)) => {
-                kept.extend(committed.errors.iter().filter_map(|(index, _)| offsets.get(*index as usize)).cloned());
-            }
-            Err(error) => return Err(Error::local(format!("group {}: {error}", request.group))),
-            Ok(_) => kept.extend_from_slice(offsets),
-        }
+        kept.extend(send_part(node, MirrorOffsets { offsets: offsets.to_vec(), ..request.clone() }).await?);
     }
     Ok(kept)
+}
+
+/// Leaves out the topics that are deleted meanwhile, for which the request would be repeated until its timeout.
+async fn send_part(node: &Node, mut part: MirrorOffsets) -> Result<Vec<CommitOffset>> {
+    let coordinator = GroupCoordinator::new(node.client.admin(), part.group.clone());
+    let controller = &node.service.controller;
+    let exists = |offset: &CommitOffset| controller.with_metadata(|metadata| metadata.topic(offset.topic).is_some());
+    let mut version = controller.watch_metadata_version();
+
+    let response = loop {
+        part.offsets.retain(exists);
+        if part.offsets.is_empty() {
+            return Ok(Vec::new());
+        }
+        let deleted = async { version.wait_for(|_| !part.offsets.iter().all(exists)).await.is_ok() };
+        tokio::select! {
+            biased;
+            response = coordinator.request(part.clone().into()) => break response,
+            true = deleted => {}
+        }
+    };
+    match response.map_err(|error| Error::local(format!("group {}: {error}", part.group)))? {
+        Message::Committed(committed) => {
+            Ok(committed.errors.iter().filter_map(|(index, _)| part.offsets.get(*index as usize)).cloned().collect())
+        }
+        _ => Ok(part.offsets),
+    }
 }

@@ -48,6 +48,10 @@ pub trait Disk: Send + Sync + 'static {
     fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(std::future::ready(Err(io::ErrorKind::Unsupported.into())))
     }
+    /// Returns the number of syncs so far, of files, directories and the file system; 0 if they are not counted.
+    fn sync_count(&self) -> u64 {
+        0
+    }
 }
 
 /// Block size in bytes for aligned writes; at least as large as the unit in which disks write.

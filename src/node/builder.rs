@@ -311,7 +311,10 @@ impl Builder {
         }
 
         let flush_metrics = metrics.clone();
-        directory.observe_flushes(move |elapsed| flush_metrics.wal_flush_seconds.observe(elapsed.as_secs_f64()));
+        directory.observe_flushes(move |elapsed| {
+            flush_metrics.wal_flushes.inc();
+            flush_metrics.wal_flush_seconds.observe(elapsed.as_secs_f64());
+        });
 
         let groups = Groups::new(Arc::new(controller.clone()), metrics.clone());
         groups.set_retention(config.groups.retention_ms.0);

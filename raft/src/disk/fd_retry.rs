@@ -69,4 +69,7 @@ impl Disk for FdRetryDisk {
     fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
         self.0.sync_all()
     }
+    fn sync_count(&self) -> u64 {
+        self.0.sync_count()
+    }
 }

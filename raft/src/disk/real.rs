@@ -12,7 +12,10 @@ use std::{
     fs, io,
     io::IoSlice,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 /// Maximum number of buffers in one vectored write; this is the limit on Linux and macOS.
@@ -31,6 +34,7 @@ pub struct RealDisk {
     root: PathBuf,
     /// The directory's lock file, which stays locked until the `RealDisk` is dropped or unlocked.
     lock: fs::File,
+    syncs: Arc<AtomicU64>,
 }
 
 impl RealDisk {
@@ -45,7 +49,7 @@ impl RealDisk {
         let lock = lock.map_err(|e| with_path(e, "open", &path))?;
 
         match lock.try_lock() {
-            Ok(()) => Ok(Self { root, lock }),
+            Ok(()) => Ok(Self { root, lock, syncs: Arc::default() }),
             Err(fs::TryLockError::WouldBlock) => {
                 let error = io::Error::new(io::ErrorKind::ResourceBusy, "in use by another node");
                 Err(with_path(error, "lock", &root))
@@ -58,7 +62,7 @@ impl RealDisk {
     pub fn for_reading(root: impl Into<PathBuf>) -> io::Result<Self> {
         let root = root.into();
         let lock = fs::File::open(&root).map_err(|e| with_path(e, "open", &root))?;
-        Ok(Self { root, lock })
+        Ok(Self { root, lock, syncs: Arc::default() })
     }
 
     /// Lets another `RealDisk` open the directory while handles of this one still exist. Nothing may write through them
@@ -204,7 +208,8 @@ impl Disk for RealDisk {
     fn open<'a>(&'a self, path: &'a str, create: bool) -> BoxFuture<'a, io::Result<Arc<dyn File>>> {
         let path = self.path(path);
         let opened = fs::OpenOptions::new().read(true).write(true).create(create).truncate(false).open(&path);
-        ready_future(opened.map_err(|e| with_path(e, "open", &path)).map(|file| RealFile::new_shared(file, path)))
+        let opened = opened.map_err(|e| with_path(e, "open", &path));
+        ready_future(opened.map(|file| RealFile::new_shared(file, path, self.syncs.clone())))
     }
     fn list<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<Vec<String>>> {
         ready_future(self.list_blocking(path))
@@ -215,6 +220,7 @@ impl Disk for RealDisk {
     }
     fn sync_directory<'a>(&'a self, path: &'a str) -> BoxFuture<'a, io::Result<()>> {
         let path = self.path(path);
+        self.syncs.fetch_add(1, Relaxed);
         ready_future(fsync_directory(&path).map_err(|e| with_path(e, "sync", &path)))
     }
     fn rename<'a>(&'a self, from: &'a str, to: &'a str) -> BoxFuture<'a, io::Result<()>> {
@@ -238,7 +244,12 @@ impl Disk for RealDisk {
     }
     #[cfg(target_os = "linux")]
     fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
-        ready_future(sync_file_system(&self.lock).map_err(|e| with_path(e, "sync the file system of", &self.root)))
+        let synced = sync_file_system(&self.lock).map_err(|e| with_path(e, "sync the file system of", &self.root));
+        self.syncs.fetch_add(synced.is_ok().into(), Relaxed);
+        ready_future(synced)
+    }
+    fn sync_count(&self) -> u64 {
+        self.syncs.load(Relaxed)
     }
 }
 
@@ -276,11 +287,13 @@ struct RealFile {
     path: PathBuf,
     /// Handle for direct reads and writes, opened at the first one; `None` where they are unsupported.
     direct: OnceLock<Option<fs::File>>,
+    /// The disk's count of syncs.
+    syncs: Arc<AtomicU64>,
 }
 
 impl RealFile {
-    fn new_shared(file: fs::File, path: PathBuf) -> Arc<dyn File> {
-        Arc::new(Self { file, path, direct: OnceLock::new() })
+    fn new_shared(file: fs::File, path: PathBuf, syncs: Arc<AtomicU64>) -> Arc<dyn File> {
+        Arc::new(Self { file, path, direct: OnceLock::new(), syncs })
     }
 
     fn write_blocking(&self, mut position: u64, parts: &[Bytes]) -> io::Result<()> {
@@ -460,6 +473,7 @@ impl File for RealFile {
         ready_future(read.map_err(|e| with_path(e, "read", &self.path)))
     }
     fn sync<'a>(&'a self) -> BoxFuture<'a, io::Result<()>> {
+        self.syncs.fetch_add(1, Relaxed);
         ready_future(self.file.sync_data().map_err(|e| with_path(e, "sync", &self.path)))
     }
     fn allocate<'a>(&'a self, len: u64) -> BoxFuture<'a, io::Result<()>> {
@@ -593,7 +607,7 @@ mod tests {
         let temp_dir = tempfile::tempdir().unwrap();
         let path = temp_dir.path().join("file");
         fs::write(&path, Vec::from_iter((0..=250).cycle().take(10_000))).unwrap();
-        let file = RealFile::new_shared(fs::File::open(&path).unwrap(), path);
+        let file = RealFile::new_shared(fs::File::open(&path).unwrap(), path, Arc::default());
         for (position, len) in [(0, 0), (0, 4_096), (5, 9_000), (4_095, 2), (9_990, 100), (10_001, 5), (20_000, 5)] {
             let read = |read: BoxFuture<'_, _>| futures_util::FutureExt::now_or_never(read).map(io::Result::unwrap);
             assert_eq!(read(file.read_direct(position, len)), read(file.read_at(position, len)), "{position}+{len}");
@@ -607,14 +621,15 @@ mod tests {
         let open = || fs::OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path).unwrap();
         let parts = [Bytes::from(vec![1; 5_000]), Bytes::from(vec![2; 3_192])];
 
-        let buffered = RealFile { file: open(), path: path.clone(), direct: OnceLock::from(None) };
+        let buffered =
+            RealFile { file: open(), path: path.clone(), direct: OnceLock::from(None), syncs: Arc::default() };
         buffered.write_blocks_blocking(4_096, &parts).unwrap();
         assert_eq!(buffered.read_blocking(4_096, 9_999).unwrap(), parts.concat());
 
         // Some file systems accept `O_DIRECT` but reject the write. An unaligned position provokes that, if alignment
         // is enforced.
         let Ok(direct) = reopen_direct(&open()) else { return };
-        let direct_file = RealFile { file: open(), path, direct: OnceLock::from(Some(direct)) };
+        let direct_file = RealFile { file: open(), path, direct: OnceLock::from(Some(direct)), syncs: Arc::default() };
         if let Err(error) = direct_file.write_direct(1, &parts) {
             assert_eq!(error.kind(), io::ErrorKind::InvalidInput, "this error kind triggers the buffered fallback");
         }

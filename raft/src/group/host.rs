@@ -283,6 +283,11 @@ impl RaftHost {
         self.node.liveness()
     }
 
+    /// Returns the number of Raft requests that this node has sent: appends, heartbeats, votes and checkpoints.
+    pub fn requests_sent(&self) -> u64 {
+        self.node.net.requests_sent.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Returns the measured delays of the cluster's disks and links.
     pub fn delays(&self) -> &Delays {
         &self.node.net.delays

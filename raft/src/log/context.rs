@@ -88,6 +88,10 @@ pub struct StorageStats {
     pub has_slow_syncs: bool,
     /// Time for which the recycler has had work, without becoming idle or retiring a WAL file.
     pub recycler_delay: Duration,
+    /// Number of entries that were appended and synced since the directory was opened.
+    pub entries: u64,
+    /// See [`Disk::sync_count`].
+    pub syncs: u64,
 }
 
 /// State of a data directory that its threads and handles share. It keeps none of the threads' queues open, since the
@@ -212,6 +216,8 @@ impl DirectoryContext {
             is_wal_over_limit: self.excess_wal_files() > 0,
             has_slow_syncs: self.gauges.has_slow_syncs(),
             recycler_delay: self.gauges.recycler_delay(),
+            entries: self.gauges.entries.load(Relaxed),
+            syncs: self.disk.sync_count(),
         }
     }
 

@@ -56,6 +56,7 @@ pub(super) struct Gauges {
     pub(super) free_inodes: AtomicU64,
     pub(super) is_low_on_inodes: AtomicBool,
     pub(super) stalls: AtomicU64,
+    pub(super) entries: AtomicU64,
     pub(super) cached_bytes: AtomicU64,
     /// Callback that is given the duration of each flush.
     pub(super) flush_observer: OnceLock<Box<dyn Fn(Duration) + Send + Sync>>,
@@ -94,6 +95,7 @@ impl Gauges {
             free_inodes: AtomicU64::new(u64::MAX),
             is_low_on_inodes: AtomicBool::new(false),
             stalls: AtomicU64::new(0),
+            entries: AtomicU64::new(0),
             cached_bytes: AtomicU64::new(0),
             flush_observer: OnceLock::new(),
             flush_durations: Mutex::default(),

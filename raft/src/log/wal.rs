@@ -508,6 +508,7 @@ impl WalWriter {
         }
 
         if carried_from.is_none() {
+            self.context.gauges.entries.fetch_add(end - first, Relaxed);
             if let Some(HardState { outline, .. }) = self.groups.get_mut(&shared.owner.group) {
                 outline.append(LogId { term, index: first }, end);
                 later_terms.into_iter().for_each(|first| outline.append(first, end));

@@ -30,7 +30,12 @@ use ::openraft::{
     },
 };
 use futures_util::{Stream, StreamExt};
-use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
+use std::{
+    future::Future,
+    pin::Pin,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 /// Delay before retrying a checkpoint that was too large to send; it may be smaller by then.
 const OVERSIZED_CHECKPOINT_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -106,6 +111,7 @@ impl ReplicaClient {
 
     /// Sends a request at once. The returned future waits for the response, without a timeout.
     pub(super) fn send(&self, lane: Lane, service: u8, request: &Request) -> Result<PendingCall, SendError> {
+        self.shared.net.requests_sent.fetch_add(1, Relaxed);
         self.shared.net.rpc.start_call(self.node, lane, self.shared.group.0, service, request.encode(self.route()))
     }
 

@@ -50,6 +50,8 @@ pub(crate) struct NodeNetwork {
     pub(crate) delays: Delays,
     pub(crate) full_nodes: FullNodes,
     next_stream_id: AtomicU64,
+    /// Number of appends, heartbeats, vote requests, checkpoints and transfers that this node has sent.
+    pub(crate) requests_sent: AtomicU64,
     /// Bytes that this node's leaders have appended, and that its log has not flushed yet.
     pub(super) unflushed_proposal_bytes: AtomicUsize,
     /// Rate limiter of the catch-up traffic (old entries and snapshots) that this node sends to followers.
@@ -192,6 +194,7 @@ impl RaftNode {
             delays: detector.delays(),
             full_nodes: FullNodes::default(),
             next_stream_id: AtomicU64::new(env.random_u64()),
+            requests_sent: 0.into(),
             unflushed_proposal_bytes: 0.into(),
             catch_up_limiter: RateLimiter::new(options.catch_up_bytes_per_s),
             move_throttle: MoveThrottle::default(),

@@ -652,6 +652,10 @@ impl Disk for SimDisk {
         })
     }
 
+    fn sync_count(&self) -> u64 {
+        self.syncs()
+    }
+
     fn sync_all(&self) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let slow_file = self.state().unsynced_slow_file();

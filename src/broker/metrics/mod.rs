@@ -161,6 +161,14 @@ pub struct MetricFamilies {
     pub peers: Family<PeerStateLabel, Gauge>,
     /// How long a flush of the write-ahead log took, `fdatasync` included. Written by the log.
     pub wal_flush_seconds: LatencyHistogram,
+    /// Flushes of the write-ahead log. Written by the log.
+    pub wal_flushes: Counter,
+    /// Entries appended to this node's log, as a leader or a follower. Written by the node at each scrape.
+    pub log_entries: Counter,
+    /// Raft requests that this node has sent. Written by the node at each scrape.
+    pub raft_messages: Counter,
+    /// Syncs in the data directory. Written by the node at each scrape.
+    pub disk_syncs: Counter,
     /// Bytes in the write-ahead log. Written by the node at each scrape.
     pub wal_bytes: Gauge,
     /// Files of the write-ahead log. Written by the node at each scrape.
@@ -314,6 +322,13 @@ impl MetricFamilies {
 
         let help = "Duration of write-ahead log flushes";
         registry.register_with_unit("wal_flush", help, Unit::Seconds, self.wal_flush_seconds.clone());
+        registry.register("wal_flushes", "Flushes of the write-ahead log", self.wal_flushes.clone());
+        let help = "Entries appended to this node's log, as a leader or a follower";
+        registry.register("log_entries", help, self.log_entries.clone());
+        let help = "Raft requests sent: appends, heartbeats, votes and checkpoints";
+        registry.register("raft_messages", help, self.raft_messages.clone());
+        let help = "Syncs of files, directories and the file system, including flushes";
+        registry.register("disk_syncs", help, self.disk_syncs.clone());
         registry.register_with_unit("wal", "Bytes in the write-ahead log", Unit::Bytes, self.wal_bytes.clone());
         registry.register("wal_files", "Number of write-ahead log files", self.wal_files.clone());
         let help = "Disk space of the former write-ahead log files that hold large batches";

@@ -129,6 +129,9 @@ impl NodeHealth {
         metrics.wal_bytes.set(gauge(stats.wal_bytes));
         metrics.shared_file_bytes.set(gauge(self.directory.shared_file_bytes()));
         metrics.disk_free_bytes.set(gauge(stats.free_bytes));
+        metrics.log_entries.inner().fetch_max(storage.entries, Ordering::Relaxed);
+        metrics.disk_syncs.inner().fetch_max(storage.syncs, Ordering::Relaxed);
+        metrics.raft_messages.inner().fetch_max(self.host.requests_sent(), Ordering::Relaxed);
 
         let byte_pools = self.gateway.named_pools().map(|(pool, bytes)| (pool, bytes.used(), bytes.limit()));
         let tail = ("tail", self.tail_budget.used(), self.tail_budget.limit());

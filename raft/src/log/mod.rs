@@ -51,6 +51,7 @@ mod jobs;
 mod load;
 mod open;
 mod outline;
+mod pool;
 mod purge;
 mod quarantine;
 mod reader;

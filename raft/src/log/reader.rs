@@ -4,33 +4,25 @@ use super::{
     Damage, Entry,
     context::{DirectoryContext, PanicGuard},
     entry::{ENTRY_HEADER_LEN, EntryHeader, ReplicaKey},
-    io::{closed_error, read_medium},
+    io::read_medium,
+    pool::ThreadPool,
     state::{EntryLocation, EntrySlot, SharedGroupState},
     wal_files,
 };
-use crate::env::LocalFuture;
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
-use std::{
-    io,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-};
-use tokio::sync::{mpsc, oneshot};
+use std::{io, sync::Arc};
 
-/// Number of reader threads that serve consumers, per data directory. Raft's reads and the scrubber have one
-/// more each.
-const CONSUMER_READER_THREADS: usize = 2;
+/// Number of threads that read for consumers from the start. More are added while all of them are busy.
+const FETCH_THREADS_MIN: usize = 2;
+/// Limit of those threads for each core. They mostly wait for the disk.
+const FETCH_THREADS_PER_CORE: usize = 4;
+const FETCH_THREADS_MAX: usize = 128;
 /// Largest read from a WAL file in bytes, unless a single entry is larger.
 const WAL_READ_BYTES_MAX: u64 = 1 << 20;
 /// Largest distance between two entries that one read from a WAL file fetches together.
 const WAL_READ_GAP_BYTES_MAX: u64 = 8 << 10;
 /// Maximum number of attempts of a read. A read looks up its entries again when their WAL file was recycled meanwhile.
 pub(super) const READ_ATTEMPTS_MAX: usize = 8;
-
-type ReadTask = Box<dyn FnOnce() -> BoxFuture<'static, ()> + Send>;
 
 /// Purpose of a read, which selects the thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,33 +35,31 @@ pub(super) enum ReadPurpose {
     Scrub,
 }
 
-/// Pool of reader threads, which exit when it is dropped.
+/// The reader threads for each purpose.
 pub(super) struct ReaderPool {
-    threads: Vec<mpsc::UnboundedSender<ReadTask>>,
-    next_thread: AtomicUsize,
+    context: Arc<DirectoryContext>,
+    replication: ThreadPool,
+    fetch: ThreadPool,
+    scrub: ThreadPool,
 }
 
 impl ReaderPool {
     pub(super) fn start(context: &Arc<DirectoryContext>) -> io::Result<Self> {
-        let mut threads = Vec::new();
-        for i in 0..CONSUMER_READER_THREADS + 2 {
-            let (tx, mut rx) = mpsc::unbounded_channel::<ReadTask>();
-            let panic_guard = PanicGuard(context.clone());
-            context.env.spawn_thread(&format!("log-reader-{i}"), move || -> LocalFuture {
-                Box::pin(async move {
-                    let _panic_guard = panic_guard;
-                    while let Some(work) = rx.recv().await {
-                        work().await;
-                    }
-                })
-            })?;
-            threads.push(tx);
-        }
-        Ok(Self { threads, next_thread: AtomicUsize::new(0) })
+        let fetch_threads_max = match context.env.is_simulated() {
+            true => FETCH_THREADS_MIN,
+            false => std::thread::available_parallelism().map_or(1, usize::from) * FETCH_THREADS_PER_CORE,
+        };
+        let pool = |min, max| ThreadPool::new(&context.env, "log-reader", max).with_threads(min);
+        Ok(Self {
+            context: context.clone(),
+            replication: pool(1, 1)?,
+            fetch: pool(FETCH_THREADS_MIN, fetch_threads_max.min(FETCH_THREADS_MAX))?,
+            scrub: pool(1, 1)?,
+        })
     }
 
-    /// Runs `work` on a reader thread and returns its result. Thread 0 serves Raft, the last one the scrubber, and the
-    /// others serve consumers in turn. The work is queued at once, and is done even if the future is dropped.
+    /// Runs `work` on a reader thread and returns its result. The work is queued at once, and is done even if the
+    /// future is dropped.
     pub(super) fn run<T, F, W>(
         &self,
         purpose: ReadPurpose,
@@ -80,15 +70,16 @@ impl ReaderPool {
         F: Future<Output = T> + Send + 'static,
         W: FnOnce() -> F + Send + 'static,
     {
-        let (tx, rx) = oneshot::channel();
-        let thread = match purpose {
-            ReadPurpose::Replication => 0,
-            ReadPurpose::Fetch => 1 + self.next_thread.fetch_add(1, Relaxed) % CONSUMER_READER_THREADS,
-            ReadPurpose::Scrub => CONSUMER_READER_THREADS + 1,
+        let pool = match purpose {
+            ReadPurpose::Replication => &self.replication,
+            ReadPurpose::Fetch => &self.fetch,
+            ReadPurpose::Scrub => &self.scrub,
         };
-        let work: ReadTask = Box::new(move || Box::pin(async move { drop(tx.send(work().await)) }));
-        let _ = self.threads[thread].send(work);
-        async { rx.await.map_err(|_| closed_error()) }
+        let context = self.context.clone();
+        pool.run(async move {
+            let _panic_guard = PanicGuard(context);
+            work().await
+        })
     }
 }
 

@@ -1,0 +1,145 @@
+//! A pool of threads that wait for the disk. It grows with the number of concurrent jobs, so an idle node stays small.
+//!
+//! **Invariant:** jobs start in the order of their submission.
+
+use crate::env::Env;
+use futures_util::{FutureExt as _, future::BoxFuture};
+use parking_lot::Mutex;
+use std::{collections::VecDeque, io, panic::AssertUnwindSafe, sync::Arc};
+use tokio::sync::oneshot;
+
+type Job = BoxFuture<'static, ()>;
+
+/// Threads that exit once the pool is dropped and its jobs are done.
+pub(super) struct ThreadPool {
+    env: Env,
+    name: &'static str,
+    threads_max: usize,
+    state: Arc<Mutex<PoolState>>,
+}
+
+#[derive(Default)]
+struct PoolState {
+    queue: VecDeque<Job>,
+    /// The last one has run most recently, so its buffers are in the CPU's caches.
+    idle: Vec<oneshot::Sender<Job>>,
+    threads: usize,
+    is_closed: bool,
+}
+
+impl ThreadPool {
+    pub(super) fn new(env: &Env, name: &'static str, threads_max: usize) -> Self {
+        Self { env: env.clone(), name, threads_max, state: Arc::default() }
+    }
+
+    /// Starts `count` threads ahead of their jobs.
+    pub(super) fn with_threads(self, count: usize) -> io::Result<Self> {
+        for _ in 0..count {
+            self.state.lock().threads += 1;
+            self.spawn_thread()?;
+        }
+        Ok(self)
+    }
+
+    /// Queues `work` at once. It is done even if the returned future is dropped.
+    pub(super) fn run<T, F>(&self, work: F) -> impl Future<Output = io::Result<T>> + use<T, F>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + Send + 'static,
+    {
+        let (sender, output) = oneshot::channel();
+        let submitted = self.submit(Box::pin(async move {
+            // The work is dropped before its output is sent, since it may hold the data directory's lock.
+            if let Ok(output) = AssertUnwindSafe(async move { Box::pin(work).await }).catch_unwind().await {
+                let _ = sender.send(output);
+            }
+        }));
+        async {
+            submitted?;
+            output.await.map_err(|_| io::Error::other("a storage thread panicked"))
+        }
+    }
+
+    fn submit(&self, mut job: Job) -> io::Result<()> {
+        let mut state = self.state.lock();
+        while let Some(thread) = state.idle.pop() {
+            match thread.send(job) {
+                Ok(()) => return Ok(()),
+                Err(returned) => job = returned,
+            }
+        }
+        state.queue.push_back(job);
+        if state.threads == self.threads_max {
+            return Ok(());
+        }
+        state.threads += 1;
+        drop(state);
+
+        let Err(error) = self.spawn_thread() else { return Ok(()) };
+        let mut state = self.state.lock();
+        state.threads -= 1;
+        if state.threads > 0 {
+            return Ok(());
+        }
+        state.queue.clear();
+        Err(error)
+    }
+
+    fn spawn_thread(&self) -> io::Result<()> {
+        let state = self.state.clone();
+        self.env.spawn_thread(self.name, move || {
+            Box::pin(async move {
+                while let Some(job) = next_job(&state).await {
+                    job.await;
+                }
+            })
+        })
+    }
+}
+
+async fn next_job(state: &Mutex<PoolState>) -> Option<Job> {
+    let job = {
+        let mut state = state.lock();
+        if state.is_closed || !state.queue.is_empty() {
+            return state.queue.pop_front();
+        }
+        let (sender, job) = oneshot::channel();
+        state.idle.push(sender);
+        job
+    };
+    job.await.ok()
+}
+
+impl Drop for ThreadPool {
+    fn drop(&mut self) {
+        let mut state = self.state.lock();
+        state.is_closed = true;
+        state.idle.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::future::try_join_all;
+    use tokio::sync::Barrier;
+
+    #[tokio::test]
+    async fn pool_grows_to_its_limit_for_jobs_that_wait() {
+        let pool = ThreadPool::new(&Env::real(), "test-pool", 3);
+        let barrier = Arc::new(Barrier::new(3));
+        let wait = |barrier: Arc<Barrier>| pool.run(async move { barrier.wait().await });
+        try_join_all(std::iter::repeat_n(barrier, 9).map(wait)).await.unwrap();
+        assert_eq!(pool.state.lock().threads, 3);
+    }
+
+    #[tokio::test]
+    async fn panic_in_a_job_fails_only_that_job() {
+        let pool = ThreadPool::new(&Env::real(), "test-pool", 1);
+        let panicked = pool.run::<(), _>(async { panic!("injected panic") });
+        let next = pool.run(async { 7 });
+        drop(pool);
+        assert_eq!(panicked.await.unwrap_err().to_string(), "a storage thread panicked");
+        assert_eq!(next.await.unwrap(), 7);
+    }
+}

@@ -9,6 +9,7 @@ use super::{
     index_cache::{INDEX_CACHE_BYTES, IndexCache},
     io::{clone_error, closed_error},
     jobs::RecyclerJob,
+    pool::ThreadPool,
     references::ReferenceIndex,
     state::SharedGroupState,
     summary::{Durability, Summary, SummaryFiles},
@@ -33,6 +34,8 @@ use tokio::sync::{mpsc, watch};
 
 /// Free inodes below which a directory is low on space, unless that is more than a tenth of all.
 const FREE_INODES_MIN: u64 = 1_024;
+/// Number of threads that write a frame at once: one for each chunk of the largest.
+const CHUNK_THREADS_MAX: usize = 18;
 
 /// Size limits and timing settings of a data directory.
 #[derive(Clone, Debug)]
@@ -110,6 +113,8 @@ pub(super) struct DirectoryContext {
     pub(super) indexes: IndexCache,
     pub(super) damage: DamageState,
     pub(super) summaries: SummaryFiles,
+    /// Threads that write large frames for the WAL thread.
+    pub(super) chunk_writers: ThreadPool,
     /// The version in the file `directory`.
     pub(super) format_version: AtomicU16,
     pub(super) recycler_jobs: OnceLock<mpsc::WeakUnboundedSender<RecyclerJob>>,
@@ -129,6 +134,7 @@ impl DirectoryContext {
             id,
             disk,
             options,
+            chunk_writers: ThreadPool::new(&env, "log-chunk", CHUNK_THREADS_MAX),
             env,
             files: LiveWalFiles::default(),
             spares: SpareFiles::default(),

@@ -76,9 +76,14 @@ pub(super) struct EncodedFrame {
     pub(super) digest: u32,
 }
 
+/// Returns the position of the first of `count` records in their frame.
+pub(super) fn body_start(count: usize) -> u64 {
+    (FRAME_HEADER_LEN + count * DESCRIPTOR_LEN + 4) as u64
+}
+
 /// Returns the padded size in bytes of a frame with `count` records of `body` bytes in total.
 pub(super) fn padded_size(count: usize, body_len: u64) -> u64 {
-    ((FRAME_HEADER_LEN + count * DESCRIPTOR_LEN + 4 + FOOTER_LEN) as u64 + body_len).next_multiple_of(FRAME_ALIGN)
+    (body_start(count) + body_len + FOOTER_LEN as u64).next_multiple_of(FRAME_ALIGN)
 }
 
 /// Encodes a frame with the records `records`; `prev_digest` is the previous frame's digest. A frame without records

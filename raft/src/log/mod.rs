@@ -38,6 +38,7 @@ mod drain;
 mod entry;
 mod error;
 mod frame;
+mod frame_writer;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzz;
 mod gauges;

@@ -1,4 +1,4 @@
-//! The WAL thread: the only writer of WAL files.
+//! The WAL thread, which orders all writes to WAL files.
 //!
 //! ```text
 //!  wait ─▶ drain queue ─▶ (rotate) ─▶ one frame ─▶ write ─▶ fdatasync ─▶ set locations, `Done`s in order ─▶ wait
@@ -18,6 +18,7 @@ use super::{
     core::{AppendOp, WalOp, WalOpBody},
     entry::ENTRY_HEADER_LEN,
     frame::{self, CrcSeed, FrameRecord},
+    frame_writer::{write_and_sync, write_frame},
     io::{clone_error, closed_error},
     jobs::RecyclerJob,
     record::{HardState, NO_GROUP, Record, StateTable, kind},
@@ -258,17 +259,9 @@ impl WalWriter {
             return self.seal(false).await;
         }
         self.context.gauges.start_flush_timer();
-        self.write_and_sync(&[Bytes::from_static(&ZERO_BLOCK)]).await?;
+        write_and_sync(&self.context, &*self.file, self.position, &[Bytes::from_static(&ZERO_BLOCK)]).await?;
         self.context.gauges.record_flush(self.sync_seq);
         Ok(())
-    }
-
-    async fn write_and_sync(&self, parts: &[Bytes]) -> io::Result<()> {
-        let write = || async {
-            self.file.write_blocks(self.position, parts).await?;
-            self.file.sync().await
-        };
-        self.context.retry_while_full(write).await
     }
 
     /// Delays a flush while too many files wait for the recycler.
@@ -319,8 +312,9 @@ impl WalWriter {
     pub(super) async fn write_frame(&mut self, frame_records: &[FrameRecord<'_>]) -> io::Result<Vec<u64>> {
         self.context.gauges.start_flush_timer();
         let seed = CrcSeed::new(self.context.id, self.sequence);
-        let frame = frame::encode(seed, self.sync_seq + 1, self.digest, frame_records);
-        self.write_and_sync(&frame.parts).await?;
+        let (sync_seq, digest) = (self.sync_seq + 1, self.digest);
+        let encode = || frame::encode(seed, sync_seq, digest, frame_records);
+        let frame = write_frame(&self.context, (&self.file, self.position), frame_records, encode).await?;
 
         self.sync_seq += 1;
         self.digest = frame.digest;

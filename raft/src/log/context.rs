@@ -36,6 +36,8 @@ use tokio::sync::{mpsc, watch};
 const FREE_INODES_MIN: u64 = 1_024;
 /// Number of threads that write a frame at once: one for each chunk of the largest.
 const CHUNK_THREADS_MAX: usize = 18;
+/// Number of groups whose segments are written at once.
+const SEGMENT_THREADS_MAX: usize = 16;
 
 /// Size limits and timing settings of a data directory.
 #[derive(Clone, Debug)]
@@ -115,6 +117,8 @@ pub(super) struct DirectoryContext {
     pub(super) summaries: SummaryFiles,
     /// Threads that write large frames for the WAL thread.
     pub(super) chunk_writers: ThreadPool,
+    /// Threads that write and sync segments for the recycler.
+    pub(super) segment_writers: ThreadPool,
     /// The version in the file `directory`.
     pub(super) format_version: AtomicU16,
     pub(super) recycler_jobs: OnceLock<mpsc::WeakUnboundedSender<RecyclerJob>>,
@@ -135,6 +139,7 @@ impl DirectoryContext {
             disk,
             options,
             chunk_writers: ThreadPool::new(&env, "log-chunk", CHUNK_THREADS_MAX),
+            segment_writers: ThreadPool::new(&env, "log-segment", SEGMENT_THREADS_MAX),
             env,
             files: LiveWalFiles::default(),
             spares: SpareFiles::default(),

@@ -91,7 +91,7 @@ pub(super) async fn move_and_checkpoint(
         let last = applied.max(candidate.as_ref().map(|candidate| candidate.last));
         moves.extend(last.map(|last| (Arc::clone(shared), last.index + 1)));
     }
-    move_to_segments(context, core, &moves).await?;
+    move_to_segments(core, &moves).await?;
 
     let is_newer = |state: &GroupState, candidate: &Checkpoint| {
         state.restart_checkpoint.as_ref().is_none_or(|saved| saved.last < candidate.last)
@@ -152,7 +152,7 @@ pub(super) async fn roll(
         shared.state().add_boundary(base);
         moves.push((shared, end));
     }
-    move_to_segments(context, core, &moves).await
+    move_to_segments(core, &moves).await
 }
 
 /// Uses scarce space to empty one WAL file: moves the applied entries up to those in `file` to segments, as far as they
@@ -170,7 +170,7 @@ pub(super) async fn move_within_scarce_space(
     };
     let moves: Vec<Move> = groups_to_move(context, groups, file).into_iter().filter_map(to_move).collect();
     for moves in moves.chunks(MOVED_GROUPS_MIN) {
-        match move_to_segments(context, core, moves).await {
+        match move_to_segments(core, moves).await {
             Err(error) if is_out_of_space(&error) => break,
             other => other?,
         }

@@ -1,5 +1,5 @@
 //! Moves applied entries from the write-ahead log (WAL) into segments, and records that in the WAL. Many groups are
-//! moved together, and share their syncs.
+//! written concurrently, and share their syncs.
 //!
 //! ```text
 //!  applied, not moved ─▶ bytes (memory, else WAL) ─▶ segment file, synced ─▶ slots: Segment ─▶ WAL record, synced
@@ -29,7 +29,7 @@ use super::{
     staging::StagedWrites,
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
 };
-use crate::{clock, disk::BLOCK};
+use crate::{Payload, clock, disk::BLOCK};
 use bytes::Bytes;
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -37,18 +37,20 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-/// Payload bytes that are written to segments and synced at once: few enough not to delay the WAL's own syncs. With 64
+/// Payload bytes that are written to segments at once: few enough not to delay the WAL's own syncs. With 64
 /// records in flight the p99 latency is 5 ms at this size with a pause after each write, and 15 ms at 4 MiB without the
 /// pause.
 const WRITE_BATCH_BYTES_MAX: usize = 512 << 10;
 /// The same for the writes of several groups while WAL files are about to run out.
-const URGENT_WRITE_BYTES_MAX: usize = 4 << 20;
+const URGENT_WRITE_BYTES_MAX: usize = 8 << 20;
 /// While syncs are slow, both limits rise to so many of the WAL's frames, or its files would pile up.
 const FRAMES_PER_SLOW_WRITE: u64 = 3;
 /// Bytes that an entry with a reference counts towards `WRITE_BATCH_BYTES_MAX`.
 const REFERENCE_BYTES: usize = 128;
 /// Size from which a write bypasses the page cache. Smaller ones are left to the sync, which issues many at a time.
-const DIRECT_WRITE_BYTES_MIN: u64 = 64 << 10;
+const DIRECT_WRITE_BYTES_MIN: usize = 16 << 10;
+/// Number of groups that share a sync. Each keeps up to four files open until then.
+const GROUPS_PER_SYNC_MAX: usize = 128;
 
 /// A group, and the index below which its applied entries are to be moved.
 pub(super) type Move = (Arc<SharedGroupState>, u64);
@@ -72,6 +74,17 @@ impl WriteBatch {
     fn copied_bytes(&self) -> usize {
         self.items.iter().filter(|item| item.form == Form::Copy).map(|item| item.location.header.len as usize).sum()
     }
+}
+
+/// A batch that is in its segment, but not durable yet.
+struct Written {
+    /// Without its payloads.
+    batch: WriteBatch,
+    staged: StagedWrites,
+    /// The segment's new length.
+    len: u64,
+    /// Bytes that the write has left in the page cache.
+    cached_bytes: usize,
 }
 
 /// What the segment gets of an entry.
@@ -104,12 +117,8 @@ impl BatchEntry {
 
 /// Moves applied entries into segments. Durable on return, unless a checkpoint was installed or the group removed
 /// meanwhile. If space runs out, the entries that were moved until then are durable, and the call can be repeated.
-pub(super) async fn move_to_segments(
-    context: &DirectoryContext,
-    core: &DirectoryCore,
-    moves: &[Move],
-) -> io::Result<()> {
-    let written = write_to_segments(context, moves).await;
+pub(super) async fn move_to_segments(core: &DirectoryCore, moves: &[Move]) -> io::Result<()> {
+    let written = write_to_segments(&core.context, moves).await;
     // Moved entries no longer keep their WAL file from being recycled, so the next start must find them.
     if written.as_ref().err().is_none_or(is_out_of_space) {
         record_progress(core, moves.iter().map(|(shared, _)| &**shared)).await?;
@@ -118,41 +127,56 @@ pub(super) async fn move_to_segments(
 }
 
 /// Writes applied entries to segments, without recording that in the WAL.
-pub(super) async fn write_to_segments(context: &DirectoryContext, moves: &[Move]) -> io::Result<()> {
+pub(super) async fn write_to_segments(context: &Arc<DirectoryContext>, moves: &[Move]) -> io::Result<()> {
     let shareable_files = context.shareable_files().await?;
     let mut remaining: VecDeque<&Move> = moves.iter().collect();
+    // Each group has at most one write that is not durable.
+    let mut unsynced: Vec<(&Move, Written)> = Vec::new();
     while !remaining.is_empty() {
         let is_urgent = context.files.totals().0 >= context.options.wal_files_max;
         let bytes_max = batch_bytes_max(context).max(if is_urgent { URGENT_WRITE_BYTES_MAX } else { 0 });
+        // A write checks for space before it takes any.
+        let groups_max = if context.is_short_of_space() { 1 } else { GROUPS_PER_SYNC_MAX - unsynced.len() };
         let started = clock::now();
 
-        // Each group has at most one write that is not durable.
-        let mut staged = StagedWrites::default();
         let mut writes = Vec::new();
         let mut bytes = 0;
-        let mut result = Ok(());
         while bytes < bytes_max
-            && result.is_ok()
+            && writes.len() < groups_max
             && let Some(next @ (shared, end)) = remaining.pop_front()
         {
-            let Some(batch) = load_batch(context, shared, *end, &shareable_files).await? else { continue };
+            let batch = next_batch(context, shared.owner, &shared.state(), *end, &shareable_files);
+            let Some(batch) = batch else { continue };
             bytes += batch.copied_bytes();
-            let write = context.gauges.time_background_write(write_batch(context, shared.owner, &batch)).await;
-            result = write.map(|(write, len)| {
-                staged.append(write);
-                writes.push((next, batch, len));
-            });
+            writes.push((next, context.segment_writers.run(load_and_write(context.clone(), shared.clone(), batch))));
         }
 
-        staged.commit(context).await?;
         let has_written = !writes.is_empty();
-        for (written, batch, len) in writes {
-            publish_write(context, &written.0, batch, len);
-            remaining.push_back(written);
+        let mut errors = Vec::new();
+        for (next, write) in writes {
+            match context.gauges.time_background_write(write).await.flatten() {
+                Ok(Some(written)) => unsynced.push((next, written)),
+                Ok(None) => remaining.push_back(next),
+                Err(error) => errors.push(error),
+            }
         }
-        result?;
+
+        // A sync has to write what the page cache holds, and the WAL's next sync may wait for that.
+        let cached_bytes: usize = unsynced.iter().map(|(_, written)| written.cached_bytes).sum();
+        let is_full = cached_bytes >= bytes_max || unsynced.len() == GROUPS_PER_SYNC_MAX;
+        if is_full || remaining.is_empty() || !errors.is_empty() {
+            let mut staged = StagedWrites::default();
+            unsynced.iter_mut().for_each(|(_, written)| staged.append(std::mem::take(&mut written.staged)));
+            staged.commit(context).await?;
+            for (next, Written { batch, len, .. }) in unsynced.drain(..) {
+                publish_write(context, &next.0, batch, len);
+                remaining.push_back(next);
+            }
+        }
+        errors.into_iter().min_by_key(is_out_of_space).map_or(Ok(()), Err)?;
+
         // Leaves the disk to the WAL for as long as the writes took, unless WAL files are about to run out.
-        if has_written && !is_urgent {
+        if has_written && !is_urgent && !context.is_short_of_space() {
             tokio::time::sleep(started.elapsed()).await;
         }
     }
@@ -164,24 +188,22 @@ fn batch_bytes_max(context: &DirectoryContext) -> usize {
     usize::try_from(frames * context.gauges.frame_bytes.load(Relaxed)).unwrap_or(usize::MAX).max(WRITE_BATCH_BYTES_MAX)
 }
 
-/// Returns a group's next batch, with the payloads that are to be copied.
-async fn load_batch(
-    context: &DirectoryContext,
-    shared: &SharedGroupState,
-    end: u64,
-    shareable_files: &BTreeMap<u64, u64>,
-) -> io::Result<Option<WriteBatch>> {
-    loop {
-        let batch = next_batch(context, shared.owner, &shared.state(), end, shareable_files);
-        let Some(mut batch) = batch else { return Ok(None) };
-        let uncached: Vec<_> =
-            batch.items.iter().filter(|item| item.needs_payload()).map(|item| item.location).collect();
-        let Some(read) = reader::read_wal(context, shared, &uncached).await? else { continue };
-        for (item, entry) in batch.items.iter_mut().filter(|item| item.needs_payload()).zip(read) {
-            item.applied.entry = entry;
-        }
-        return Ok(Some(batch));
+/// Reads the payloads that are not in memory, and writes the batch. Returns `None` if its entries have changed.
+async fn load_and_write(
+    context: Arc<DirectoryContext>,
+    shared: Arc<SharedGroupState>,
+    mut batch: WriteBatch,
+) -> io::Result<Option<Written>> {
+    let uncached: Vec<_> = batch.items.iter().filter(|item| item.needs_payload()).map(|item| item.location).collect();
+    let Some(read) = reader::read_wal(&context, &shared, &uncached).await? else { return Ok(None) };
+    for (item, entry) in batch.items.iter_mut().filter(|item| item.needs_payload()).zip(read) {
+        item.applied.entry = entry;
     }
+
+    let (staged, len) = write_batch(&context, shared.owner, &batch).await?;
+    let bytes = usize::try_from(len - batch.range.segment.len).unwrap_or(usize::MAX);
+    batch.items.iter_mut().for_each(|item| item.applied.entry.payload = Payload::default());
+    Ok(Some(Written { batch, staged, len, cached_bytes: if bytes < DIRECT_WRITE_BYTES_MIN { bytes } else { 0 } }))
 }
 
 fn next_batch(
@@ -289,7 +311,7 @@ async fn write_batch(
     if !parts.is_empty() {
         parts.push(segment::padding(end));
         // Entries that are read soon are in the log's own cache.
-        match end - start >= DIRECT_WRITE_BYTES_MIN {
+        match end - start >= DIRECT_WRITE_BYTES_MIN as u64 {
             true => file.write_blocks(start, &parts).await?,
             false => file.write_at(start, &parts).await?,
         }

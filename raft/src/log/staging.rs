@@ -2,7 +2,7 @@
 
 use super::{
     context::DirectoryContext,
-    io::{TEMPORARY_SUFFIX, write_temporary},
+    io::{TEMPORARY_SUFFIX, is_out_of_space, write_temporary},
 };
 use crate::{disk::File, observe};
 use bytes::Bytes;
@@ -50,22 +50,39 @@ impl StagedWrites {
 
     /// Makes all writes durable.
     pub(super) async fn commit(self, context: &DirectoryContext) -> io::Result<()> {
-        let DirectoryContext { disk, gauges, .. } = context;
+        let disk = &context.disk;
         let is_synced = sync_all_if_cheaper(context, self.files.len()).await?;
-        for file in self.files.into_iter().filter(|_| !is_synced) {
-            gauges.time_background_write(file.sync()).await?;
-        }
+        sync_each(context, self.files.into_iter().filter(|_| !is_synced), |file| async move { file.sync().await })
+            .await?;
         for path in &self.replaced {
             disk.rename(&format!("{path}{TEMPORARY_SUFFIX}"), path).await?;
         }
         if (is_synced && self.replaced.is_empty()) || sync_all_if_cheaper(context, self.directories.len()).await? {
             return Ok(());
         }
-        for directory in &self.directories {
-            gauges.time_background_write(disk.sync_directory(directory)).await?;
-        }
-        Ok(())
+        let directories = self.directories.into_iter().map(|path| (disk.clone(), path));
+        sync_each(context, directories, |(disk, path)| async move { disk.sync_directory(&path).await }).await
     }
+}
+
+/// Runs one sync on this thread, or several concurrently.
+async fn sync_each<T, F>(
+    context: &DirectoryContext,
+    items: impl Iterator<Item = T>,
+    sync: impl Fn(T) -> F,
+) -> io::Result<()>
+where
+    F: Future<Output = io::Result<()>> + Send + 'static,
+{
+    let mut syncs: Vec<F> = items.map(sync).collect();
+    let Some(last) = syncs.pop() else { return Ok(()) };
+    let others: Vec<_> = syncs.into_iter().map(|sync| context.segment_writers.run(sync)).collect();
+
+    let mut errors = Vec::from_iter(context.gauges.time_background_write(last).await.err());
+    for other in others {
+        errors.extend(context.gauges.time_background_write(other).await.flatten().err());
+    }
+    errors.into_iter().min_by_key(is_out_of_space).map_or(Ok(()), Err)
 }
 
 /// Syncs the file system in place of `count` single syncs, if that is possible and cheaper. Returns whether it did. Its

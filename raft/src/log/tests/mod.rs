@@ -133,7 +133,7 @@ pub(super) async fn truncate(group: &Group, index: u64) -> io::Result<()> {
 /// Moves all applied entries to segments, as the recycler does.
 pub(super) async fn move_applied(group: &Group) {
     let moves = [(group.shared.clone(), u64::MAX)];
-    segment_writer::move_to_segments(&group.core.context, &group.core, &moves).await.unwrap();
+    segment_writer::move_to_segments(&group.core, &moves).await.unwrap();
 }
 
 /// Sleeps long enough for an idle WAL to seal its last flush.

@@ -329,6 +329,7 @@ impl WalRecycler {
     async fn drain_file(&mut self, core: &DirectoryCore, file: u64) -> io::Result<Option<u64>> {
         let context = self.context.clone();
         let all: Vec<_> = context.groups().values().cloned().collect();
+        let idle: Vec<_> = all.iter().filter(|shared| drain::lacks_checkpoint(shared)).cloned().collect();
         let mut groups = Vec::new();
         for shared in all {
             purge::persist_postponed_install(&context, &shared).await?;
@@ -341,7 +342,16 @@ impl WalRecycler {
         if context.is_short_of_space() {
             drain::move_within_scarce_space(&context, core, &groups, file).await?;
         } else {
-            for groups in drain::groups_to_move(&context, &groups, file).chunks(GROUPS_PER_MOVE) {
+            let moved = drain::groups_to_move(&context, &groups, file);
+            let are_many = moved.len() >= GROUPS_PER_MOVE / 2;
+            for groups in moved.chunks(GROUPS_PER_MOVE) {
+                match are_many {
+                    true => drain::move_many(&context, core, groups).await?,
+                    false => drain::move_and_checkpoint(&context, core, groups).await?,
+                }
+                self.run_urgent_jobs().await?;
+            }
+            for groups in idle.chunks(GROUPS_PER_MOVE) {
                 drain::move_and_checkpoint(&context, core, groups).await?;
                 self.run_urgent_jobs().await?;
             }

@@ -36,7 +36,7 @@ use crate::{
     group::{Role, Timing},
     transport::{
         Lane,
-        detector::{PeerLiveness, State},
+        detector::{PeerLiveness, State, Subscription},
         rpc::ELECT,
     },
 };
@@ -88,6 +88,7 @@ const SIMULATED_WAKEUP_DELAY_FACTOR: u32 = 50;
 /// Number of consecutive syncs in an election: the candidate's vote, the voters' votes, and the first entry.
 pub(super) const COMMITS_PER_ELECTION: u32 = 3;
 
+/// The liveness of the nodes of a group's members and leader.
 type LivenessMap = BTreeMap<NodeId, PeerLiveness>;
 
 pub(super) struct ElectionDriver {
@@ -118,6 +119,7 @@ pub(super) struct ElectionDriver {
     last_heartbeat_period: Option<u32>,
     /// The latest heartbeat periods, as many as fit in the longest quorum timeout.
     heartbeats: HeartbeatHistory,
+    subscription: Subscription,
     previous_liveness: LivenessMap,
     /// Replicas that sent `FindLeader` since the previous step.
     restarted_replicas: Vec<ReplicaId>,
@@ -148,6 +150,7 @@ struct ElectionState {
 impl ElectionDriver {
     pub(super) fn new(replica: Arc<Replica>, led_term: Option<u64>) -> Self {
         Self {
+            subscription: replica.shared.net.liveness_subscribers.subscribe(),
             replica,
             started_at: clock::now(),
             led_term,
@@ -184,15 +187,14 @@ impl ElectionDriver {
     /// Drives an instance. Cancel safe while `Instance::is_driver_idle` is set.
     pub(super) async fn run(&mut self, instance: &Instance) -> Infallible {
         let mut roles = instance.role.subscribe();
-        let mut liveness = instance.shared.net.liveness.clone();
         let mut last_activity = instance.last_activity.subscribe();
 
         loop {
             instance.is_driver_idle.store(false, Relaxed);
             let role = roles.borrow_and_update().clone();
-            let current_liveness = liveness.borrow_and_update().clone();
+            let liveness = self.watch_liveness(&role);
             drop(last_activity.borrow_and_update());
-            let wake_at = self.step(instance, clock::now(), &role, current_liveness).await;
+            let wake_at = self.step(instance, clock::now(), &role, liveness).await;
 
             let is_hopeless = || !role.leading && !instance.shared.net.has_live_majority(&role);
             instance.is_driver_idle.store(wake_at.is_none() || is_hopeless(), Relaxed);
@@ -201,16 +203,29 @@ impl ElectionDriver {
                 biased;
                 Some(command) = instance.commands.recv() => self.handle_command(&command),
                 _ = roles.changed() => {}
-                changed = liveness.changed() => match (changed, instance.env.injected_delay()) {
-                    // The failure detector has stopped, and this node stops with it.
-                    (Err(_), _) => return std::future::pending().await,
-                    (Ok(()), Some(delay)) => tokio::time::sleep(delay * SIMULATED_WAKEUP_DELAY_FACTOR).await,
-                    (Ok(()), None) => {}
-                },
+                () = self.subscription.changed() => {
+                    if let Some(delay) = instance.env.injected_delay() {
+                        tokio::time::sleep(delay * SIMULATED_WAKEUP_DELAY_FACTOR).await;
+                    }
+                }
                 _ = last_activity.changed(), if is_idle_leader => {}
                 Some(()) = OptionFuture::from(wake_at.map(tokio::time::sleep_until)) => {}
             }
         }
+    }
+
+    /// Returns the liveness of the nodes in `role`, and subscribes to its changes.
+    pub(super) fn watch_liveness(&mut self, role: &Role) -> LivenessMap {
+        let net = &self.replica.shared.net;
+        let nodes = role.members.values().map(|member| member.node).chain(role.leader.map(|(_, node)| node));
+        self.subscription.set_nodes(nodes.filter(|node| *node != net.node));
+        let liveness = net.liveness.borrow();
+        self.subscription.nodes().iter().filter_map(|node| Some((*node, *liveness.get(node)?))).collect()
+    }
+
+    /// Waits until the result of [`watch_liveness`](Self::watch_liveness) may have changed. Cancel safe.
+    pub(super) async fn liveness_changed(&self) {
+        self.subscription.changed().await;
     }
 
     /// Forgets the state that belongs to an instance that is being unloaded.

@@ -205,7 +205,6 @@ impl LoadRequest<'_> {
 
 /// Serves what needs no instance, and returns when one is to be loaded.
 async fn wait_for_work(replica: &Replica, driver: &mut ElectionDriver, unloaded: &Unloaded) -> Option<LoadPermit> {
-    let mut liveness = replica.shared.net.liveness.clone();
     let residency = &replica.shared.net.residency;
     let timing = &replica.shared.options.timing;
     let mut requests = {
@@ -234,7 +233,7 @@ async fn wait_for_work(replica: &Replica, driver: &mut ElectionDriver, unloaded:
 
         let has_proposals = !replica.proposals.is_empty();
         {
-            let liveness = liveness.borrow_and_update().clone();
+            let liveness = driver.watch_liveness(&replica.role.borrow());
             let now_if = |condition: bool| condition.then_some(Duration::ZERO);
             let can_start = unloaded.is_new && can_find_leader(replica);
             let election_delay = if unloaded.is_new { None } else { driver.election_delay(&liveness) };
@@ -270,7 +269,7 @@ async fn wait_for_work(replica: &Replica, driver: &mut ElectionDriver, unloaded:
             permit = admitted => return Some(permit),
             () = has_items => {}
             () = replica.load_requested.notified() => {}
-            Ok(()) = liveness.changed() => {}
+            () = driver.liveness_changed() => {}
         }
     }
 }

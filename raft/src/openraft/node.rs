@@ -21,7 +21,7 @@ use crate::{
     transport::{
         Network, Peer,
         delays::Delays,
-        detector::{self, Detector, HealthReport, PeerLiveness, State, Suspicion},
+        detector::{self, Detector, HealthReport, PeerLiveness, State, Subscribers, Suspicion},
         rpc::{self, Rpc},
     },
 };
@@ -47,6 +47,7 @@ pub(crate) struct NodeNetwork {
     pub(crate) node: NodeId,
     pub(crate) rpc: Arc<Rpc>,
     pub(super) liveness: watch::Receiver<BTreeMap<NodeId, PeerLiveness>>,
+    pub(super) liveness_subscribers: Arc<Subscribers>,
     pub(crate) delays: Delays,
     pub(crate) full_nodes: FullNodes,
     next_stream_id: AtomicU64,
@@ -191,6 +192,7 @@ impl RaftNode {
             node: options.node,
             rpc,
             liveness: detector.liveness(),
+            liveness_subscribers: detector.subscribers(),
             delays: detector.delays(),
             full_nodes: FullNodes::default(),
             next_stream_id: AtomicU64::new(env.random_u64()),

@@ -15,6 +15,7 @@
 //! actors.
 
 mod link_probes;
+mod subscribers;
 mod sync_times;
 mod task;
 
@@ -29,6 +30,7 @@ use std::{
 };
 use tokio::time::Instant;
 
+pub(crate) use subscribers::{Subscribers, Subscription};
 pub use task::{Detector, Options};
 
 #[doc(hidden)]

@@ -2,7 +2,7 @@
 
 use super::{
     HealthReport, HealthReporter, Heartbeat, Input, Machine, Output, PeerLiveness, PeerLoss, State, Suspicion, Timing,
-    link_probes::LinkProbes, sync_times::SyncTimes,
+    link_probes::LinkProbes, subscribers::Subscribers, sync_times::SyncTimes,
 };
 use crate::{
     BootId, NodeId, Payload, clock,
@@ -43,6 +43,7 @@ pub struct Options {
 pub struct Detector {
     peers: Arc<watch::Sender<BTreeSet<NodeId>>>,
     liveness: watch::Receiver<BTreeMap<NodeId, PeerLiveness>>,
+    subscribers: Arc<Subscribers>,
     delays: Delays,
 }
 
@@ -64,11 +65,13 @@ impl Detector {
         let (heartbeats, inputs) = mpsc::channel(QUEUED_HEARTBEATS_MAX);
         rpc.serve(HEARTBEAT, Arc::new(HeartbeatService { heartbeats }));
 
+        let subscribers = Arc::new(Subscribers::default());
         let task = DetectorTask {
             machine: Machine::new(options.timing),
             options,
             rpc: rpc.clone(),
             publisher,
+            subscribers: subscribers.clone(),
             node,
             report: HealthReport::default(),
             sync_times: SyncTimes::default(),
@@ -81,11 +84,15 @@ impl Detector {
             Box::pin(supervisor.supervise("failure detector", task.run(peers_receiver, inputs)))
         })?;
 
-        Ok(Detector { peers: Arc::new(peers), liveness, delays: Delays(delays) })
+        Ok(Detector { peers: Arc::new(peers), liveness, subscribers, delays: Delays(delays) })
     }
 
     pub(crate) fn delays(&self) -> Delays {
         self.delays.clone()
+    }
+
+    pub(crate) fn subscribers(&self) -> Arc<Subscribers> {
+        self.subscribers.clone()
     }
 
     /// Sets the peers to monitor.
@@ -124,6 +131,7 @@ struct DetectorTask {
     measurements: watch::Sender<Measurements>,
     rpc: Rpc,
     publisher: watch::Sender<BTreeMap<NodeId, PeerLiveness>>,
+    subscribers: Arc<Subscribers>,
 }
 
 impl DetectorTask {
@@ -198,11 +206,10 @@ impl DetectorTask {
 
     fn publish(&self) {
         let liveness = self.machine.liveness();
-        self.publisher.send_if_modified(|published| {
-            let changed = *published != liveness;
-            *published = liveness;
-            changed
-        });
+        if *self.publisher.borrow() != liveness {
+            let previous = self.publisher.send_replace(liveness.clone());
+            self.subscribers.notify(&previous, &liveness);
+        }
     }
 
     fn execute(&self, output: Output) {

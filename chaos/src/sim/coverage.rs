@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 
 /// States that a set of runs must reach. The string literals are reported by the product's `observe::reached`; the
 /// simulator itself counts the states that are named by constants.
-const COVERAGE_POINTS: [&str; 35] = [
+const COVERAGE_POINTS: [&str; 36] = [
     UNSYNCED_BYTES_LOST,
     TORN_WRITE,
     SEND_FAILED,
@@ -30,6 +30,7 @@ const COVERAGE_POINTS: [&str; 35] = [
     "holes punched into a shared file",
     "tail carried forward",
     "groups shared a sync",
+    "frame written in chunks",
     "damaged range found",
     "damaged range read from a peer",
     "damaged segment replaced",

@@ -2,6 +2,7 @@
 
 mod bounds;
 mod concurrent_reads;
+mod concurrent_writes;
 mod conformance;
 mod crash;
 mod damage;

@@ -73,6 +73,18 @@ impl Group {
         self.replica.keep_loaded();
     }
 
+    /// Lets this replica, while it follows, learn of a commit only with the next entry, or after two heartbeat intervals.
+    /// That saves a round of messages for each entry. Changes of the leader or the members are still announced promptly.
+    pub fn allow_lazy_commits(&self) {
+        self.replica.shared.commit_demand.allow_lazy();
+    }
+
+    /// Notes that a client reads from this replica although it may not lead, which suspends
+    /// [lazy commits](Self::allow_lazy_commits) for a minute.
+    pub fn record_follower_read(&self) {
+        self.replica.shared.commit_demand.record_read();
+    }
+
     /// Notes that a client is waiting for this group to get a leader. If the replica is unloaded, its election then
     /// comes before those of other groups.
     pub fn prioritize_election(&self) {

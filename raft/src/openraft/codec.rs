@@ -91,6 +91,9 @@ pub(super) enum Reply {
     /// The append stream was closed before this request; the sender must start a new one.
     StreamClosed,
     Append(AppendResult<TypeConfig>),
+    /// A successful append to a follower that can wait for the commit index until the next one. Releases up to 0.1.3
+    /// read it as `Append`.
+    LazyAppend(Option<LogId>),
     Vote(VoteResponse<TypeConfig>),
     Snapshot(Vote),
     /// The reply to `Transfer` or `Elect`: whether the request was accepted.
@@ -210,6 +213,11 @@ impl Reply {
                 out.put_u8(3);
                 put_log_id(&mut out, matching.as_ref());
             }
+            Reply::LazyAppend(matching) => {
+                out.put_u8(3);
+                put_log_id(&mut out, matching.as_ref());
+                out.put_u8(1);
+            }
             Reply::Append(Err(AppendError::Conflict { log_id, hint })) => {
                 out.put_u8(4);
                 put_log_id(&mut out, Some(log_id));
@@ -245,7 +253,10 @@ impl Reply {
             0 => Reply::UnknownReplica,
             1 => Reply::Stopped,
             2 => Reply::StreamClosed,
-            3 => Reply::Append(Ok(take_log_id(&mut body)?)),
+            3 => match (take_log_id(&mut body)?, body.first()) {
+                (matching, Some(1)) => Reply::LazyAppend(matching),
+                (matching, _) => Reply::Append(Ok(matching)),
+            },
             4 => match take_log_id(&mut body)? {
                 Some(log_id) => Reply::Append(Err(AppendError::Conflict { log_id, hint: take_hint(&mut body)? })),
                 None => return malformed("conflict reply has no log id"),

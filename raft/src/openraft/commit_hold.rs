@@ -1,9 +1,11 @@
 //! The time for which a leader holds back a commit notification, in case the next append can carry it.
 //!
-//! A notification costs both sides nearly as much as an append. On a node with many busy Raft groups, the next entry of
-//! each group takes longer than `HostOptions::commit_hold`, and notifications would make it take longer still.
+//! A notification costs both sides nearly as much as an append. A follower without readers is therefore *lazy*: it says in
+//! its replies that it can wait for [`lazy_hold`]. Other followers wait for `HostOptions::commit_hold`, or longer on a
+//! node with many busy Raft groups, where notifications would delay the next entries further.
 
-use crate::group::HostOptions;
+use crate::{clock, group::HostOptions};
+use parking_lot::Mutex;
 use std::{
     sync::{
         Arc,
@@ -11,10 +13,42 @@ use std::{
     },
     time::Duration,
 };
+use tokio::time::Instant;
 
 /// Longest hold, in round trips of an append. A client that waits for each response sends its next record within this
 /// time, and a node that is not overloaded stays close to `commit_hold`.
 const ROUND_TRIPS_MAX: u32 = 4;
+
+/// Time after a read for which a follower is not lazy. It exceeds the long poll of any client's default settings.
+const READER_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns the hold for a lazy follower.
+pub(super) fn lazy_hold(options: &HostOptions) -> Duration {
+    options.timing.heartbeat * 2
+}
+
+/// Whether a replica needs commits promptly while it follows.
+#[derive(Default)]
+pub(crate) struct CommitDemand {
+    /// The time from which the replica is lazy; `None` if it never is.
+    lazy_from: Mutex<Option<Instant>>,
+}
+
+impl CommitDemand {
+    pub(crate) fn allow_lazy(&self) {
+        self.lazy_from.lock().get_or_insert_with(clock::now);
+    }
+
+    pub(crate) fn record_read(&self) {
+        if let Some(lazy_from) = &mut *self.lazy_from.lock() {
+            *lazy_from = clock::now() + READER_TIMEOUT;
+        }
+    }
+
+    pub(super) fn is_lazy(&self) -> bool {
+        self.lazy_from.lock().is_some_and(|lazy_from| lazy_from <= clock::now())
+    }
+}
 
 /// The number of commit notifications that a node's leaders hold back.
 #[derive(Default)]

@@ -8,6 +8,7 @@
 use super::{
     apply::Applier,
     codec,
+    commit_hold::CommitDemand,
     completions::CompletionSender,
     driver::{self, Command},
     followers::Followers,
@@ -78,6 +79,7 @@ pub(crate) struct SharedReplicaState {
     /// Notified when the role may have changed although openraft's metrics have not.
     pub(super) role_changed: Notify,
     pub(super) usage: Usage,
+    pub(crate) commit_demand: CommitDemand,
     /// The number of appends that the log has not flushed yet.
     pub(super) unflushed_appends: AtomicUsize,
     /// The voters, as last published in the role.
@@ -275,6 +277,7 @@ impl Replica {
             completions,
             role_changed: Notify::new(),
             usage: Usage::default(),
+            commit_demand: CommitDemand::default(),
             unflushed_appends: 0.into(),
             leader_contact: Mutex::default(),
             followers: Followers::default(),

@@ -96,7 +96,7 @@ impl TermSplit {
 
     pub(super) fn translate_reply(self, reply: &mut Reply) {
         match reply {
-            Reply::Append(Ok(matching)) => self.translate_all(matching),
+            Reply::Append(Ok(matching)) | Reply::LazyAppend(matching) => self.translate_all(matching),
             Reply::Append(Err(AppendError::Conflict { log_id, hint })) => {
                 self.translate_all(hint.iter_mut().flat_map(|hint| &mut hint.log_ids).chain([log_id]));
             }

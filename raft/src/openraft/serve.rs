@@ -10,6 +10,7 @@
 
 use super::{
     codec::{Reply, Request},
+    commit_hold::CommitDemand,
     driver::{COMMITS_PER_ELECTION, Command},
     instance::Instance,
     mailbox::Mailbox,
@@ -108,9 +109,10 @@ impl InboundStream {
     }
 
     /// Sends the replies that Raft has. Is ready when every request has one.
-    fn poll_replies(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_replies(&mut self, demand: &CommitDemand, cx: &mut Context<'_>) -> Poll<()> {
         while !self.reply_senders.is_empty() {
             let reply = match ready!(self.acks.poll_next_unpin(cx)) {
+                Some(Ok(Ok(matching))) if demand.is_lazy() => Reply::LazyAppend(matching),
                 Some(Ok(result)) => Reply::Append(result),
                 Some(Err(_)) => Reply::Stopped,
                 None => Reply::StreamClosed,
@@ -124,7 +126,8 @@ impl InboundStream {
 /// Ends the incoming stream. The requests that it has accepted still get their replies.
 fn end_stream(replica: &Instance, incoming: Option<InboundStream>) {
     if let Some(mut ended) = incoming.filter(|ended| !ended.reply_senders.is_empty()) {
-        replica.spawn(poll_fn(move |cx| ended.poll_replies(cx)));
+        let shared = replica.shared.clone();
+        replica.spawn(poll_fn(move |cx| ended.poll_replies(&shared.commit_demand, cx)));
     }
 }
 
@@ -132,7 +135,7 @@ fn end_stream(replica: &Instance, incoming: Option<InboundStream>) {
 async fn next_message(replica: &Instance, incoming: &mut Option<InboundStream>) -> Option<InboundRequest> {
     let mut message = pin!(replica.messages.recv());
     poll_fn(|cx| {
-        let _ = incoming.as_mut().map(|incoming| incoming.poll_replies(cx));
+        let _ = incoming.as_mut().map(|incoming| incoming.poll_replies(&replica.shared.commit_demand, cx));
         message.as_mut().poll(cx)
     })
     .await

@@ -16,7 +16,7 @@
 
 use super::{
     codec::{Reply, Request},
-    commit_hold::CommitHold,
+    commit_hold::{CommitHold, lazy_hold},
     network::{ReplicaCallError, ReplicaClient},
     rate_limiter::StreamPacer,
     store::is_damaged_entry,
@@ -62,9 +62,14 @@ pub(super) struct AppendPipeline<'c, S> {
     in_flight: VecDeque<InFlightAppend>,
     in_flight_bytes: usize,
     term: u64,
-    /// The newest append without entries, held back until the timer `hold_timer` fires or a later append replaces it.
-    held_commit: Option<(AppendEntriesRequest<TypeConfig>, CommitHold)>,
+    /// The newest append without entries, held back until the timer `hold_timer` fires or a later append replaces it. A
+    /// lazy follower's is not counted as a hold.
+    held_commit: Option<(AppendEntriesRequest<TypeConfig>, Option<CommitHold>)>,
     hold_timer: Pin<Box<Sleep>>,
+    /// Whether the follower's last reply said that it is lazy.
+    is_follower_lazy: bool,
+    /// The index of the last blank or membership entry that was sent, until its commit has been sent too.
+    urgent_commit: Option<u64>,
     /// The time that the follower took to acknowledge the last append.
     round_trip: Duration,
     started: bool,
@@ -107,6 +112,8 @@ impl<'c, S> AppendPipeline<'c, S> {
             term: 0,
             held_commit: None,
             hold_timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
+            is_follower_lazy: false,
+            urgent_commit: None,
             round_trip: Duration::ZERO,
             started: false,
             lane: Lane::Data,
@@ -155,6 +162,10 @@ impl<'c, S> AppendPipeline<'c, S> {
         self.term = append.vote.leader_id.term.number();
         let is_throttled = self.lane == Lane::Bulk && !self.may_hold_up_commits(&append);
 
+        let last_raft_entry = append.entries.iter().rfind(|entry| !matches!(entry.payload, EntryPayload::Normal(_)));
+        let urgent_commit = last_raft_entry.map(|entry| entry.log_id.index).or(self.urgent_commit);
+        self.urgent_commit = urgent_commit.filter(|index| append.leader_commit.is_none_or(|id| id.index < *index));
+
         // In place of a damaged entry, the follower is asked whether it has that entry already.
         let damaged = append.entries.first().filter(|entry| is_damaged_entry(entry)).map(|entry| entry.log_id);
         let (append, original) = match damaged {
@@ -199,11 +210,7 @@ impl<'c, S> AppendPipeline<'c, S> {
 
         // A stream's first append is never held back: it is a probe, and openraft waits for its response.
         if append.entries.is_empty() && self.started && !shared.options.commit_hold.is_zero() {
-            let hold = previously_held.map(|(_, hold)| hold).unwrap_or_else(|| {
-                let (hold, length) = shared.net.commit_holds.start(&shared.options, self.round_trip);
-                self.hold_timer.as_mut().reset(clock::now() + length);
-                hold
-            });
+            let hold = previously_held.map(|(_, hold)| hold).unwrap_or_else(|| self.start_hold());
             self.held_commit = Some((append, hold));
         } else {
             let is_first = !std::mem::replace(&mut self.started, true);
@@ -220,6 +227,27 @@ impl<'c, S> AppendPipeline<'c, S> {
                     (false, false) => self.send(append),
                 }
             }
+        }
+    }
+
+    fn start_hold(&mut self) -> Option<CommitHold> {
+        let shared = &self.client.shared;
+        let is_lazy = self.is_follower_lazy && self.urgent_commit.is_none();
+        let (hold, length) =
+            (!is_lazy).then(|| shared.net.commit_holds.start(&shared.options, self.round_trip)).unzip();
+        self.hold_timer.as_mut().reset(clock::now() + length.unwrap_or_else(|| lazy_hold(&shared.options)));
+        hold
+    }
+
+    /// Notes whether the follower is lazy, and shortens the current hold if it no longer is.
+    fn note_laziness(&mut self, reply: Reply) -> Reply {
+        self.is_follower_lazy = matches!(reply, Reply::LazyAppend(_));
+        if let Some((append, _)) = self.held_commit.take_if(|(_, hold)| hold.is_none() && !self.is_follower_lazy) {
+            self.held_commit = Some((append, self.start_hold()));
+        }
+        match reply {
+            Reply::LazyAppend(matching) => Reply::Append(Ok(matching)),
+            other => other,
         }
     }
 
@@ -270,7 +298,7 @@ impl<'c, S> AppendPipeline<'c, S> {
         damaged_index: Option<u64>,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let reply = response.map_err(ReplicaCallError::from).and_then(|response| self.client.decode_reply(&response));
-        let result = match (reply, damaged_index) {
+        let result = match (reply.map(|reply| self.note_laziness(reply)), damaged_index) {
             // An error makes openraft back off, and lets it purge the entries that it was sending.
             (Ok(Reply::Append(Err(AppendError::Conflict { .. }))), Some(index)) => {
                 Err(ReplicaCallError::Unreadable { index }.into())

@@ -45,7 +45,11 @@ pub(super) fn partition_of(request: &FetchPartition) -> TopicPartition {
 impl PartitionView for Broker {
     fn snapshot(&self, request: &FetchPartition) -> Result<PartitionSnapshot, Refused> {
         let partition = partition_of(request);
-        let watermarks = self.find_partition(Operation::Read, partition)?.watermarks();
+        let handle = self.find_partition(Operation::Read, partition)?;
+        if let Some(raft) = handle.shared().raft.get().filter(|_| request.from_follower) {
+            raft.record_follower_read();
+        }
+        let watermarks = handle.watermarks();
         let can_serve = watermarks.ready && (request.from_follower || watermarks.role == Role::Leader);
         if let Some(offline) = (!can_serve).then(|| self.offline_error(partition, watermarks.leader)).flatten() {
             return Err(offline);

@@ -283,6 +283,7 @@ impl ReplicaManager {
                     raft.log().set_name(name);
                     if let Some(handle) = &handle {
                         raft.reject_records_when_full(holds_records);
+                        raft.allow_lazy_commits();
                         handle.set_raft_group(raft.clone());
                         let topic = handle.partition().topic;
                         handle.limit_segments(

@@ -154,3 +154,33 @@ fn leader_keeps_its_replication_stream_open_when_the_send_queue_is_full() {
         assert_eq!(world.request_counts.stats(leader, follower, APPEND).stream_ids, before);
     });
 }
+
+#[test]
+fn lazy_followers_get_commits_with_the_next_entry_until_they_are_read() {
+    simulate(41, async {
+        let world = World::start(41, 3).await;
+        let leader = world.wait_for_leader().await;
+        let follower = leader % 3 + 1;
+        world.live_nodes().for_each(|(_, node)| node.group().allow_lazy_commits());
+        let paced = async |numbers: std::ops::Range<u64>| {
+            let before = world.request_counts.stats(leader, follower, APPEND).messages;
+            for number in numbers.clone() {
+                world.propose(leader, number..number + 1);
+                world.sleep_ms(30).await;
+            }
+            let applied = world.node(follower).owner.applied_count();
+            (world.request_counts.stats(leader, follower, APPEND).messages - before, numbers.end - applied)
+        };
+
+        let (messages, _) = paced(0..100).await;
+        assert!(messages <= 110, "{messages} messages for 100 entries");
+        world.sleep_ms(450).await;
+        assert_eq!(world.node(follower).owner.applied_count(), 100, "the last commit must arrive without an entry");
+
+        world.node(follower).group().record_follower_read();
+        let (messages, unapplied) = paced(100..200).await;
+        assert!(messages >= 190 && unapplied == 0, "{messages} messages, {unapplied} entries unapplied");
+        world.sleep_ms(60_000).await;
+        assert!(paced(200..300).await.0 <= 110);
+    });
+}

@@ -23,8 +23,21 @@ pub(super) struct DirectoryCore {
     /// Queue of the WAL thread. It needs no bound of its own, because proposers hold permits from a byte budget for all
     /// that is in it.
     pub(super) wal_ops: mpsc::UnboundedSender<WalOp>,
+    /// Makes the WAL thread take what is in its queue.
+    pub(super) wal_wakeups: mpsc::Sender<()>,
     pub(super) readers: ReaderPool,
     pub(super) recycler_jobs: mpsc::UnboundedSender<RecyclerJob>,
+}
+
+/// Wakes the WAL thread for the appends that were [queued](super::Group::queue_append). It keeps nothing open.
+pub(crate) struct WalWaker(pub(super) mpsc::WeakSender<()>);
+
+impl WalWaker {
+    pub(crate) fn wake(&self) {
+        if let Some(wakeups) = self.0.upgrade() {
+            let _ = wakeups.try_send(());
+        }
+    }
 }
 
 /// Operation for the WAL thread, with the callback that gets its result.
@@ -70,6 +83,14 @@ impl DirectoryCore {
 
     /// Queues an operation, or returns it, to be failed once the caller has released its locks.
     pub(super) fn try_submit(&self, body: WalOpBody, done: Done) -> Result<(), RejectedOp> {
+        self.try_queue(body, done)?;
+        // A full channel means that the thread is woken already.
+        let _ = self.wal_wakeups.try_send(());
+        Ok(())
+    }
+
+    /// Like [`try_submit`](Self::try_submit), but the operation waits until something wakes the WAL thread.
+    pub(super) fn try_queue(&self, body: WalOpBody, done: Done) -> Result<(), RejectedOp> {
         self.wal_ops.send(WalOp { body, done }).map_err(|mpsc::error::SendError(op)| RejectedOp {
             done: op.done,
             error: self.context.failure().unwrap_or_else(closed_error),

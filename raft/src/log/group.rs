@@ -7,7 +7,7 @@
 
 use super::{
     Checkpoint, Checkpointer, Done, Entry, LogId, ReadError, Stamp,
-    core::{AppendOp, DirectoryCore, WalOpBody},
+    core::{AppendOp, DirectoryCore, WalOpBody, WalWaker},
     entry::{self, ReplicaKey},
     io::closed_error,
     jobs::RecyclerJob,
@@ -104,6 +104,16 @@ impl Group {
     /// Appends entries, which are readable on return. Their indexes must continue the log; `done` is called when they
     /// are durable.
     pub fn append(&self, entries: Vec<Entry>, done: Done) {
+        self.queue_append(entries, done);
+        self.wal_waker().wake();
+    }
+
+    pub(crate) fn wal_waker(&self) -> WalWaker {
+        WalWaker(self.core.wal_wakeups.downgrade())
+    }
+
+    /// Like [`append`](Self::append), but the entries may not be written until a [`WalWaker`] is called.
+    pub(crate) fn queue_append(&self, entries: Vec<Entry>, done: Done) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return self.update_state(done, |_| Record::Truncate { next: u64::MAX });
         };
@@ -138,7 +148,7 @@ impl Group {
         };
 
         // Queued under the lock, so that records reach the WAL in the order in which the state changed.
-        let queued = self.core.try_submit(WalOpBody::Append(append), done);
+        let queued = self.core.try_queue(WalOpBody::Append(append), done);
         drop(state);
         if let Err(rejected) = queued {
             rejected.fail();

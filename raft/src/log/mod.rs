@@ -89,6 +89,7 @@ mod wal_rotation;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::core::WalWaker;
 pub use context::{Options, StorageStats};
 pub use damage::{Damage, PeerCopies};
 pub use directory::{Directory, Health};

@@ -316,9 +316,11 @@ fn spawn_threads(
     jobs_rx: JobReceiver,
 ) -> io::Result<Arc<DirectoryCore>> {
     let (ops, ops_rx) = mpsc::unbounded_channel();
+    let (wal_wakeups, wakeups) = mpsc::channel(1);
     let readers = ReaderPool::start(context)?;
-    let core = Arc::new(DirectoryCore { context: context.clone(), wal_ops: ops, readers, recycler_jobs: jobs });
-    context.env.spawn_thread("log-wal", move || -> LocalFuture { Box::pin(wal.run(ops_rx)) })?;
+    let core =
+        Arc::new(DirectoryCore { context: context.clone(), wal_ops: ops, wal_wakeups, readers, recycler_jobs: jobs });
+    context.env.spawn_thread("log-wal", move || -> LocalFuture { Box::pin(wal.run(ops_rx, wakeups)) })?;
     let recycler = WalRecycler::new(context.clone(), Arc::downgrade(&core), jobs_rx);
     context.env.spawn_thread("log-recycler", move || -> LocalFuture { Box::pin(recycler.run()) })?;
     Ok(core)

@@ -127,10 +127,10 @@ fn index_range(record: &Record) -> (u64, u64) {
 
 impl WalWriter {
     /// Serves the queue until it closes, a `Close` comes, or storage fails.
-    pub(super) async fn run(mut self, mut ops: mpsc::UnboundedReceiver<WalOp>) {
+    pub(super) async fn run(mut self, mut ops: mpsc::UnboundedReceiver<WalOp>, wakeups: mpsc::Receiver<()>) {
         let _panic_guard = PanicGuard(self.context.clone());
         let mut pending = VecDeque::new();
-        let result = self.serve(&mut ops, &mut pending).await;
+        let result = self.serve(&mut ops, wakeups, &mut pending).await;
         let error = result.err();
         if let Some(error) = &error {
             self.context.fail(error);
@@ -154,18 +154,18 @@ impl WalWriter {
     async fn serve(
         &mut self,
         ops: &mut mpsc::UnboundedReceiver<WalOp>,
+        mut wakeups: mpsc::Receiver<()>,
         pending: &mut VecDeque<WalOp>,
     ) -> io::Result<()> {
         // The first frame was written when the directory was opened and is not sealed yet.
         let mut seal_at = Some(clock::now() + self.context.options.seal_after);
         let mut sealed = false;
-        let mut received = Vec::new();
         loop {
             if pending.is_empty() {
                 let summary_at = self.summaries.next(self.sync_seq).filter(|_| sealed).map(|(at, _)| at);
-                let count = tokio::select! {
+                let wakeup = tokio::select! {
                     biased;
-                    count = ops.recv_many(&mut received, FRAME_RECORDS_MAX) => count,
+                    wakeup = wakeups.recv() => wakeup,
                     Some(()) = OptionFuture::from(seal_at.map(tokio::time::sleep_until)) => {
                         seal_at = self.seal_or_probe(sealed).await?.map(|interval| clock::now() + interval);
                         sealed = true;
@@ -176,10 +176,11 @@ impl WalWriter {
                         continue;
                     }
                 };
-                if count == 0 {
-                    return self.seal(sealed).await;
+                match wakeup {
+                    None if ops.is_empty() => return self.seal(sealed).await,
+                    Some(()) if ops.is_empty() => continue,
+                    None | Some(()) => {}
                 }
-                pending.extend(received.drain(..));
             }
 
             self.throttle().await;

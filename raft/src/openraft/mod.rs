@@ -41,6 +41,7 @@ mod recovery;
 mod replica;
 mod residency;
 mod resumption;
+mod rounds;
 mod runtime;
 mod serve;
 mod store;

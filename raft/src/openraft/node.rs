@@ -10,6 +10,7 @@ use super::{
     rate_limiter::{MoveThrottle, RateLimiter},
     replica::Replica,
     residency::Residency,
+    rounds::RoundsByRuntime,
     serve::Demux,
     types::{Entry, EntryContent, Membership, to_openraft_log_id},
 };
@@ -138,6 +139,7 @@ pub(crate) struct RaftNode {
     detector: Detector,
     demux: Arc<Demux>,
     completions: IoCompletionChannels,
+    rounds: RoundsByRuntime,
     replicas: Mutex<BTreeMap<GroupId, ReplicaSlot>>,
     /// Notified when the opening of a group succeeds or fails.
     open_finished: Notify,
@@ -215,6 +217,7 @@ impl RaftNode {
             detector,
             demux,
             completions: IoCompletionChannels::default(),
+            rounds: RoundsByRuntime::default(),
             replicas: Mutex::default(),
             open_finished: Notify::new(),
             closed_unflushed: Mutex::default(),
@@ -276,6 +279,7 @@ impl RaftNode {
         let log = self.get_or_create_log(group, replica).await?;
         self.flush_if_reopened(group, &log).await.map_err(|source| OpenError::Log { group, source: source.into() })?;
 
+        let rounds = self.rounds.for_current_runtime(&self.env, log.wal_waker());
         let messages = self.demux.add(group, replica);
         let started = Replica::start(
             group,
@@ -287,6 +291,7 @@ impl RaftNode {
             self.env.clone(),
             messages,
             self.completions.sender_for_current_runtime(&self.env),
+            rounds,
         );
         let started = started.await.map_err(|error| OpenError::Start { group, why: error.to_string() })?;
         opening.opened = Some(started.clone());

@@ -18,6 +18,7 @@ use super::{
     node::NodeNetwork,
     proposer::QueuedProposal,
     resumption::TermSplit,
+    rounds::Rounds,
     runtime,
     serve::InboundRequest,
     store::{LogStore, UnappliedEntries},
@@ -75,6 +76,7 @@ pub(crate) struct SharedReplicaState {
     reported_commit: Mutex<Option<log::LogId>>,
     /// Channel for the log's flush completions.
     pub(super) completions: CompletionSender,
+    pub(super) rounds: Rounds,
     pub(super) applied: super::watch::Sender<Option<log::LogId>>,
     /// Notified when the role may have changed although openraft's metrics have not.
     pub(super) role_changed: Notify,
@@ -257,6 +259,7 @@ impl Replica {
         env: Env,
         messages: Arc<Mailbox<InboundRequest>>,
         completions: CompletionSender,
+        rounds: Rounds,
     ) -> io::Result<Arc<Replica>> {
         runtime::seed_rng(&env);
         let shared = Arc::new(SharedReplicaState {
@@ -275,6 +278,7 @@ impl Replica {
             reported_commit: Mutex::default(),
             voters: Mutex::default(),
             completions,
+            rounds,
             role_changed: Notify::new(),
             usage: Usage::default(),
             commit_demand: CommitDemand::default(),

@@ -336,7 +336,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         });
         Bug::AckBeforeSync.is_injected().then(|| std::mem::replace(&mut done, Box::new(drop))(Ok(())));
 
-        shared.log.append(batch, done);
+        shared.log.queue_append(batch, done);
+        shared.rounds.flush_at_end();
         append_events.into_iter().for_each(|event| shared.owner.event(event));
         Ok(())
     }

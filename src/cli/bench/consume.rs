@@ -104,13 +104,13 @@ pub(crate) async fn run(context: &CommandContext, client: &Client, args: Consume
     let disk = args.bed.probe_disk(context)?;
 
     match &args.topic {
-        Some(topic) => read_topic_twice(context, &args, client, topic, None, disk).await,
+        Some(topic) => read_topic_twice(context, &args, topic, None, disk).await,
         None => {
             with_temp_topic(client, &args.bed, async |topic: TopicName, _: u32| {
                 let notice = || Some(format!("writing {} MB, then reading it twice", args.megabytes));
                 let write_time =
                     with_wait_notice(notice, fill_topic(client, &topic, args.megabytes, args.bed.size)).await?;
-                read_topic_twice(context, &args, client, &topic, Some(write_time), disk).await
+                read_topic_twice(context, &args, &topic, Some(write_time), disk).await
             })
             .await
         }
@@ -121,7 +121,6 @@ pub(crate) async fn run(context: &CommandContext, client: &Client, args: Consume
 async fn read_topic_twice(
     context: &CommandContext,
     args: &ConsumeArgs,
-    client: &Client,
     topic: &TopicName,
     write_time: Option<Duration>,
     disk: DiskLatency,
@@ -130,8 +129,11 @@ async fn read_topic_twice(
         page_cache::evict_cluster_files(&context.find_cluster()?)?;
     }
 
-    let first = read_topic(client, topic).await?;
-    let second = read_topic(client, topic).await?;
+    // An application's client receives and decrypts on a thread of its own, unlike that of a command.
+    let client = context.connect_as_library(Client::builder()).await?;
+    let first = read_topic(&client, topic).await?;
+    let second = read_topic(&client, topic).await?;
+    client.close();
 
     let result = ReadResult {
         megabytes: first.megabytes,
@@ -206,8 +208,7 @@ async fn read_topic(client: &Client, topic: &TopicName) -> anyhow::Result<ReadSa
     let start = clock::now();
     let assignments: Vec<_> =
         remaining.keys().map(|partition| (topic.clone(), *partition, Position::Earliest)).collect();
-    let mut consumer =
-        client.consumer().poll_records_max(10_000).assign(assignments).await.map_err(error_with_advice)?;
+    let mut consumer = client.consumer().assign(assignments).await.map_err(error_with_advice)?;
 
     let mut bytes = 0;
     while !remaining.is_empty() {

@@ -83,7 +83,7 @@ impl Builder {
 
     /// Sets how long the first record of a batch waits for more records. Default: zero, so a record for an idle
     /// partition is sent at once. While the partition is busy with earlier batches, a small batch waits up to 5 ms in
-    /// any case.
+    /// any case, and under overload until those are acknowledged.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.settings.linger = linger.min(TIMEOUT_MAX);
         self

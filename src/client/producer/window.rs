@@ -20,6 +20,7 @@
 //! - a batch with deduplication ids is sent only after those are assigned to the partition (`dedup`);
 //! - each record's outcome is reported exactly once; a closed window accepts no records.
 
+mod coalescing;
 mod dedup;
 mod retries;
 mod timeouts;
@@ -29,6 +30,7 @@ pub(super) use dedup::Misplaced;
 use super::receipt::{BatchWaiters, Destination, Outcome, OutcomeFuture, Receipt, UnreportedFailures};
 use crate::{ProduceError, SendError, Topic, connection::cluster::Route};
 use bytes::Bytes;
+use coalescing::Coalescing;
 use futures_util::future::FutureExt as _;
 use highwater_protocol::{
     api::{IdConflicts, Produced, Refused},
@@ -40,19 +42,11 @@ use highwater_protocol::{
         settings::TopicSettings as _,
     },
 };
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, oneshot},
     time::Instant,
 };
-
-/// Longest time for which a batch waits for more records because the partition is busy with earlier batches. Each batch
-/// costs the cluster a log entry, which is far more than the cost of a record.
-const COALESCING_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// Largest sequence number; Kafka's numbers wrap from here to 0.
 const SEQUENCE_MAX: u32 = 0x7fff_ffff;
@@ -189,10 +183,7 @@ pub(super) struct SendWindow {
     progress_at: Option<Instant>,
     /// The signal that wakes the partition's sender.
     wake: Arc<Notify>,
-    /// The tasks that the last acknowledgement has woken and that have not resumed yet.
-    resuming: Weak<BatchWaiters>,
-    /// The number of records that remote senders are expected to have ready by this time.
-    expected: Option<(u32, Instant)>,
+    coalescing: Coalescing,
     /// Records for other partitions that the sender has not taken yet.
     misplaced: Vec<Misplaced>,
     /// The outcomes of such records, for a flush.
@@ -223,8 +214,7 @@ impl SendWindow {
             consecutive_holds: 0,
             progress_at: None,
             wake: Arc::default(),
-            resuming: Weak::new(),
-            expected: None,
+            coalescing: Coalescing::default(),
             misplaced: Vec::new(),
             outcomes_elsewhere: Vec::new(),
         }
@@ -260,6 +250,7 @@ impl SendWindow {
             return Err(BuildError::Empty.into());
         }
 
+        let was_small = self.entries.back().is_some_and(PendingBatch::is_small);
         let open = self.entries.back_mut().filter(|entry| !entry.closed).and_then(|entry| match &mut entry.content {
             BatchContent::Open(builder) if fits(builder, records, self.settings.batch_bytes) => Some(builder),
             _ => None,
@@ -299,9 +290,9 @@ impl SendWindow {
 
         let receipt = Receipt::new(entry.outcome_future.clone(), index, self.destination.clone(), &entry.waiters);
         let is_new_or_closed = index == 0 || entry.closed;
+        let has_become_large = was_small && !entry.is_small();
         let added = index..entry.record_count();
-        let is_complete = self.expected.is_some_and(|(records, _)| added.contains(&(records - 1)));
-        Ok((receipt, is_new_or_closed || is_complete || added.contains(&self.newest_in_flight_records())))
+        Ok((receipt, is_new_or_closed || has_become_large || self.may_end_wait(&added)))
     }
 
     fn start_batch(&mut self, builder: Builder, now: Instant) {
@@ -408,38 +399,11 @@ impl SendWindow {
             // acknowledged.
             Some(entry) if entry.id - front >= span_max => NextSend::Never,
             Some(entry) if entry.closed || entry.attempts > 0 => NextSend::Now,
-            Some(entry) => match (entry.created_at + self.linger_of(entry)).max(self.expected_by(entry).unwrap_or(now))
-            {
+            Some(entry) => match self.due_at(entry) {
                 at if at <= now => NextSend::Now,
                 at => NextSend::At(at),
             },
         }
-    }
-
-    /// Returns how long an open batch waits for more records. It waits beyond the configured time while it is no larger
-    /// than the batch before it in flight, and while tasks are about to resume that may send their next records.
-    /// Otherwise a busy partition would get a stream of small batches, and they would never merge again.
-    fn linger_of(&self, entry: &PendingBatch) -> Duration {
-        let is_coalescing = self.resuming.strong_count() > 0 || entry.record_count() <= self.newest_in_flight_records();
-        if is_coalescing { self.settings.linger.max(COALESCING_DELAY_MAX) } else { self.settings.linger }
-    }
-
-    /// Expects remote senders to replace most of their unacknowledged records, the oldest of which are being
-    /// acknowledged after `latency`. They do so one by one, and the first alone would make a small batch.
-    fn expect_records(&mut self, latency: Duration, now: Instant) {
-        let records = self.entries.iter().map(PendingBatch::record_count).sum::<u32>() * 3 / 4;
-        self.expected = (records > 1).then(|| (records, now + latency.min(COALESCING_DELAY_MAX)));
-    }
-
-    /// Returns the time until which an open batch waits for the expected records, unless it has them.
-    fn expected_by(&self, entry: &PendingBatch) -> Option<Instant> {
-        self.expected.filter(|(records, _)| entry.record_count() < *records).map(|(_, by)| by)
-    }
-
-    /// Returns the number of records in the newest batch in flight; 0 if there is none.
-    fn newest_in_flight_records(&self) -> u32 {
-        let mut sendable = self.entries.iter().take(self.settings.in_flight_max);
-        sendable.rfind(|entry| entry.in_flight).map_or(0, PendingBatch::record_count)
     }
 
     /// Returns the next batch to send if one is due, sealed with its sequence number and marked as in flight.

@@ -15,7 +15,6 @@ use highwater_protocol::{
     batch::Producer,
     types::dedup::DedupIds,
 };
-use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Number of consecutive `OutOfOrderSequence` rejections of the oldest batch after which sequence numbers restart under
@@ -45,11 +44,8 @@ impl SendWindow {
                 let duplicate = produced.duplicate;
                 let now = highwater_protocol::clock::now();
                 self.progress_at = Some(now);
-                if self.settings.has_remote_senders {
-                    self.expect_records(now - self.entries[index].sent_at, now);
-                }
+                self.note_acknowledgement(index, from, now);
                 if let Some(entry) = self.entries.remove(index) {
-                    self.resuming = Arc::downgrade(&entry.waiters);
                     let _ = entry.outcome_sender.send(Outcome::Acked(produced));
                 }
                 Some(ResponseSummary::Acked { duplicate })

@@ -1,7 +1,7 @@
 //! Tests of how a producer's window (its unacknowledged batches for one partition) handles rejections, timeouts and
 //! late responses.
 
-use super::{retries::EPOCH_MAX, *};
+use super::{coalescing::COALESCING_DELAY_MAX, retries::EPOCH_MAX, *};
 use crate::Topic;
 use highwater_protocol::{
     api::Code,
@@ -239,4 +239,101 @@ async fn batch_waits_for_most_of_the_remote_senders_that_were_just_acknowledged(
         assert!(push(&mut window), "the sender must be woken");
         assert_eq!(window.next_send(now), NextSend::Now, "{senders} senders");
     }
+}
+
+/// Returns a window whose first batch was acknowledged after this time.
+async fn window_with_latency(latency: Duration) -> SendWindow {
+    let mut window = new_window(true);
+    window.settings.batch_bytes = 1 << 20;
+    drop(push_record(&mut window, Instant::now()));
+    acknowledge_next_batch(&mut window, latency).await;
+    window
+}
+
+async fn acknowledge_next_batch(window: &mut SendWindow, latency: Duration) {
+    let batch = window.take_next_batch(Instant::now()).expect("the batch should be sent at once");
+    tokio::time::advance(latency).await;
+    window.handle_result(batch.id, LEADER, ProduceResult::Acked(Produced::default()));
+}
+
+/// Adds records in each millisecond of a second, and acknowledges each batch after `latency`. Returns the number of
+/// batches.
+async fn count_batches(window: &mut SendWindow, records_per_ms: u32, latency: Duration) -> u32 {
+    let permits = Arc::new(Semaphore::new(100_000));
+    let mut in_flight = VecDeque::new();
+    let mut batches = 0;
+    for _ in 0..1_000 {
+        let now = Instant::now();
+        while let Some(&(id, _)) = in_flight.front().filter(|(_, acknowledged_at)| *acknowledged_at <= now) {
+            in_flight.pop_front();
+            window.handle_result(id, LEADER, ProduceResult::Acked(Produced::default()));
+        }
+        for _ in 0..records_per_ms {
+            let record = RecordRef { timestamp: 0, key: None, value: Some(b"record"), headers: &[], id: None };
+            drop(window.push_all(&[record], None, permits.clone().try_acquire_owned().unwrap(), now).unwrap());
+        }
+        while let Some(batch) = window.take_next_batch(now) {
+            in_flight.push_back((batch.id, now + latency));
+            batches += 1;
+        }
+        tokio::time::advance(Duration::from_millis(1)).await;
+    }
+    batches
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_makes_one_batch_per_response_while_distance_keeps_the_pipeline() {
+    let latency = Duration::from_millis(20);
+    let busy = count_batches(&mut window_with_latency(Duration::from_millis(1)).await, 1, latency).await;
+    assert!(busy <= 55, "{busy} batches in 50 round trips");
+
+    let distant = count_batches(&mut window_with_latency(latency).await, 1, latency).await;
+    assert!(distant >= 150, "{distant} batches in 50 round trips");
+}
+
+#[tokio::test(start_paused = true)]
+async fn records_that_trickle_in_from_remote_senders_make_one_batch_per_response() {
+    let latency = Duration::from_millis(4);
+    let mut window = window_with_latency(latency).await;
+    window.settings.has_remote_senders = true;
+
+    let batches = count_batches(&mut window, 6, latency).await;
+    assert!(batches <= 251, "{batches} batches in 250 round trips");
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_delays_neither_a_sender_that_awaits_each_receipt_nor_a_full_batch() {
+    for has_remote_senders in [false, true] {
+        let mut window = window_with_latency(Duration::from_millis(1)).await;
+        window.settings.has_remote_senders = has_remote_senders;
+        for _ in 0..3 {
+            let mut receipt = push_record(&mut window, Instant::now()).0;
+            assert!((&mut receipt).now_or_never().is_none());
+            acknowledge_next_batch(&mut window, Duration::from_millis(100)).await;
+            receipt.await.unwrap();
+        }
+
+        window.settings.batch_bytes = 1;
+        for _ in 0..3 {
+            drop(push_record(&mut window, Instant::now()));
+            assert!(window.take_next_batch(Instant::now()).is_some());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn tasks_that_resume_slowly_during_a_backlog_share_one_batch() {
+    let mut window = window_with_latency(Duration::from_millis(1)).await;
+    let mut receipts = [(); 10].map(|()| push_record(&mut window, Instant::now()).0);
+    assert!(receipts.iter_mut().all(|receipt| receipt.now_or_never().is_none()));
+    acknowledge_next_batch(&mut window, Duration::from_secs(1)).await;
+
+    for receipt in receipts {
+        assert!(window.take_next_batch(Instant::now()).is_none());
+        tokio::time::advance(Duration::from_millis(10)).await;
+        receipt.await.unwrap();
+        drop(push_record(&mut window, Instant::now()));
+    }
+    let sent = window.take_next_batch(Instant::now()).unwrap();
+    assert_eq!(Batch::parse(sent.batch).unwrap().count(), 10);
 }

@@ -30,6 +30,10 @@ const HELD_BYTES_MAX: usize = 32 << 10;
 const HELD_COMMANDS_MAX: usize = 64;
 /// Time by which a commit must exceed two round trips for the nodes to count as busy.
 const BUSY_DELAY_MIN: Duration = Duration::from_millis(2);
+/// Time by which a commit must exceed four round trips for the nodes to count as overloaded, and the factor by which
+/// the limits of a held entry then grow.
+const OVERLOAD_DELAY_MIN: Duration = Duration::from_millis(50);
+const OVERLOAD_FACTOR: usize = 4;
 
 pub(super) struct ProposalQueue<D: ReplicaLogic> {
     waiting: VecDeque<(Command, D::Slot)>,
@@ -112,11 +116,17 @@ impl<D: ReplicaLogic> ProposalQueue<D> {
     /// Whether the waiting commands should wait for more, until the entries in flight are applied. A small entry costs
     /// nearly as much as a large one, so more of them would make busy nodes busier. Distance alone holds nothing back.
     pub(super) fn should_hold(&self, round_trip: impl FnOnce() -> Option<Duration>) -> bool {
-        !self.in_flight.is_empty()
-            && self.commit_time > BUSY_DELAY_MIN
-            && (1..HELD_COMMANDS_MAX).contains(&self.waiting.len())
-            && self.waiting.iter().map(|(command, _)| command.body.len()).sum::<usize>() < HELD_BYTES_MAX
-            && round_trip().is_some_and(|round_trip| self.commit_time > 2 * round_trip + BUSY_DELAY_MIN)
+        let Some(oldest) = self.in_flight.front().filter(|_| self.has_waiting()) else { return false };
+        // When a backlog begins, the last commit was still fast.
+        let delay = self.commit_time.max(clock::now() - oldest.proposed_at);
+        let may_be_busy = self.commit_time > BUSY_DELAY_MIN || delay > OVERLOAD_DELAY_MIN;
+        let Some(round_trip) = may_be_busy.then(round_trip).flatten() else { return false };
+
+        let is_overloaded = delay > 4 * round_trip + OVERLOAD_DELAY_MIN;
+        let factor = if is_overloaded { OVERLOAD_FACTOR } else { 1 };
+        (is_overloaded || self.commit_time > 2 * round_trip + BUSY_DELAY_MIN)
+            && self.waiting.len() < factor * HELD_COMMANDS_MAX
+            && self.waiting.iter().map(|(command, _)| command.body.len()).sum::<usize>() < factor * HELD_BYTES_MAX
     }
 
     /// Whether commands are waiting to be proposed.

@@ -274,6 +274,33 @@ async fn leader_holds_a_small_entry_back_only_while_commits_take_longer_than_the
 }
 
 #[tokio::test(start_paused = true)]
+async fn leader_merges_commands_into_one_entry_while_an_earlier_entry_is_overdue() {
+    let command: &str = "x".repeat(1 << 10).leak();
+    for (round_trips, expected_entries) in [(1, 100), (10, 1)] {
+        run_local(async {
+            let mut harness = Harness::new().await;
+            harness.set_role(3, true).await;
+            harness.send_requests(&["a"]).await;
+            let (id, _, payload) = harness.take_proposals().remove(0);
+            let index = harness.hand_over(id).await;
+            tokio::time::sleep(ROUND_TRIP * round_trips).await;
+
+            let mut entries = 0;
+            for _ in 0..100 {
+                harness.send_requests(&[command]).await;
+                for (id, ..) in harness.take_proposals() {
+                    harness.hand_over(id).await;
+                    entries += 1;
+                }
+            }
+            harness.commit(3, index, payload).await;
+            assert_eq!(entries + harness.take_proposals().len(), expected_entries);
+        })
+        .await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn leader_batches_commands_that_arrive_during_a_pending_proposal_into_the_next_raft_entry() {
     run_local(async {
         let mut harness = Harness::new().await;

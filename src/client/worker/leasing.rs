@@ -24,7 +24,7 @@ use highwater_protocol::{
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{Notify, mpsc, oneshot},
     time::Instant,
 };
 
@@ -122,10 +122,14 @@ impl Leasing {
         tokio::time::timeout_at(deadline, polls.next()).await.ok()?
     }
 
-    /// Returns a settler's input, and the task that sends its verdicts.
+    /// Returns a settler's input, and the task that sends its verdicts. It paces a stream of acknowledgements.
     pub fn settler(&self) -> (Settlements, impl Future<Output = ()> + Send + use<>) {
         let (sender, receiver) = mpsc::unbounded_channel();
-        (Settlements(sender), Settler::new(self.shared.clone()).run(receiver))
+        let stop_pacing = Arc::new(Notify::new());
+        (
+            Settlements(sender, stop_pacing.clone()),
+            Settler::new(self.shared.clone()).with_pacing(stop_pacing).run(receiver),
+        )
     }
 
     /// Renews the leases of the jobs that have no verdict yet. Never resolves.

@@ -31,6 +31,7 @@ mod held;
 mod isolation;
 mod job;
 mod leasing;
+mod pacing;
 mod renewer;
 mod rotation;
 mod settler;

@@ -1,7 +1,7 @@
 //! Settler: the task of a worker that sends the verdicts of its jobs to partition leaders, in batches and with at most
 //! one request in flight per node. A verdict keeps its job's credit until the leader has confirmed it.
 
-use super::{WorkError, WorkerState, credit::CreditPermit};
+use super::{WorkError, WorkerState, credit::CreditPermit, pacing::Pacing};
 use crate::{
     RequestError,
     connection::{cluster::Route, pool::unexpected_response},
@@ -13,7 +13,7 @@ use futures_util::{
 use highwater_protocol::{
     api::{Code, Lease, Message, Refused, Settle, SettlePartition, SettleResult, SettledPartition, Verdict},
     clock,
-    types::{NodeId, TopicPartition, settings::TopicSettings as _},
+    types::{NodeId, QueueConfig, QueueMode, TopicId, TopicPartition, settings::TopicSettings as _},
 };
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,7 +21,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::{Notify, mpsc, oneshot},
     time::Instant,
 };
 
@@ -60,7 +60,14 @@ impl Settlement {
 /// The input of a settler, which runs until this and all jobs that were leased with it are dropped.
 #[doc(hidden)]
 #[derive(Debug)]
-pub struct Settlements(pub(super) mpsc::UnboundedSender<Settlement>);
+pub struct Settlements(pub(super) mpsc::UnboundedSender<Settlement>, pub(super) Arc<Notify>);
+
+impl Settlements {
+    /// Has the held verdicts and all later ones sent without delay.
+    pub fn stop_pacing(&self) {
+        self.1.notify_one();
+    }
+}
 
 /// The verdicts of one request, by partition.
 type SettlementBatch = BTreeMap<TopicPartition, (Route, Vec<Settlement>)>;
@@ -71,6 +78,7 @@ type CompletedRequest = (NodeId, SettlementBatch, Result<Vec<SettledPartition>, 
 struct NodeQueue {
     waiting: VecDeque<(Route, Settlement)>,
     has_request_in_flight: bool,
+    pacing: Pacing,
 }
 
 pub(super) struct Settler {
@@ -79,20 +87,43 @@ pub(super) struct Settler {
     /// Verdicts whose partition has no known leader, or whose request failed. They wait until `retry_at`.
     delayed: Vec<Settlement>,
     retry_at: Instant,
+    /// The topics whose acknowledgements may be paced, because no delivery depends on them.
+    paced_topics: Vec<TopicId>,
+    stop_pacing: Arc<Notify>,
     in_flight: FuturesUnordered<BoxFuture<'static, CompletedRequest>>,
 }
 
 impl Settler {
     pub(super) fn new(shared: Arc<WorkerState>) -> Self {
         let in_flight = FuturesUnordered::new();
-        Self { shared, queues: BTreeMap::new(), delayed: Vec::new(), retry_at: clock::now(), in_flight }
+        Self {
+            shared,
+            queues: BTreeMap::new(),
+            delayed: Vec::new(),
+            retry_at: clock::now(),
+            paced_topics: Vec::new(),
+            stop_pacing: Arc::default(),
+            in_flight,
+        }
+    }
+
+    /// Paces acknowledgements in mode `any`. This suits only a consumer whose credit does not depend on its verdicts.
+    pub(super) fn with_pacing(mut self, stop: Arc<Notify>) -> Self {
+        self.stop_pacing = stop;
+        let WorkerState { topics, group, .. } = &*self.shared;
+        let is_unordered = |queue: QueueConfig| queue.spec.mode == QueueMode::Any;
+        let unordered = topics.iter().filter(|topic| topic.settings.queue(group).is_some_and(is_unordered));
+        self.paced_topics = unordered.map(|topic| topic.id).collect();
+        self
     }
 
     /// Runs until the channel is closed and all verdicts are sent.
     pub(super) async fn run(mut self, mut settlement_rx: mpsc::UnboundedReceiver<Settlement>) {
         let mut metadata_changes = self.shared.inner.cluster.subscribe_changes();
+        let stop_pacing = self.stop_pacing.clone();
         let mut is_accepting = true;
         let mut received = Vec::new();
+        let mut held_until: Option<Instant> = None;
 
         while is_accepting || !self.delayed.is_empty() || !self.in_flight.is_empty() {
             let retry_at = self.retry_at;
@@ -100,6 +131,11 @@ impl Settler {
                 biased;
                 _ = metadata_changes.changed() => self.reroute(),
                 () = async { tokio::time::sleep_until(retry_at).await }, if !self.delayed.is_empty() => self.reroute(),
+                () = async { tokio::time::sleep_until(held_until.unwrap_or(retry_at)).await }, if held_until.is_some() => {}
+                () = stop_pacing.notified(), if held_until.is_some() => {
+                    self.paced_topics.clear();
+                    self.queues.values_mut().for_each(|queue| queue.pacing.expedite());
+                }
                 Some(completed) = self.in_flight.next() => self.handle_response(completed),
                 count = settlement_rx.recv_many(&mut received, VERDICTS_PER_REQUEST_MAX), if is_accepting => {
                     is_accepting = count > 0;
@@ -109,13 +145,20 @@ impl Settler {
                     }
                 }
             }
-            self.send_requests();
+            held_until = self.send_requests(is_accepting);
         }
     }
 
     fn enqueue(&mut self, settlement: Settlement) {
         match self.shared.inner.cluster.route(settlement.partition) {
-            Some(route) => self.queues.entry(route.node).or_default().waiting.push_back((route, settlement)),
+            Some(route) => {
+                let queue = self.queues.entry(route.node).or_default();
+                let is_awaited = settlement.result_tx.is_some() || settlement.verdict != Verdict::Accept;
+                if is_awaited || !self.paced_topics.contains(&settlement.partition.topic) {
+                    queue.pacing.expedite();
+                }
+                queue.waiting.push_back((route, settlement));
+            }
             None => self.delay(settlement),
         }
     }
@@ -150,19 +193,29 @@ impl Settler {
         }
     }
 
-    fn send_requests(&mut self) {
+    /// Sends the verdicts that are due, and returns the time at which the first of those that are held will be.
+    fn send_requests(&mut self, may_hold: bool) -> Option<Instant> {
+        let now = clock::now();
+        let mut held_until = None;
         for (node, queue) in &mut self.queues {
             if queue.has_request_in_flight || queue.waiting.is_empty() {
                 continue;
             }
+            if let Some(until) = queue.pacing.held_until(queue.waiting.len(), now).filter(|_| may_hold) {
+                held_until = Some(until.min(held_until.unwrap_or(until)));
+                continue;
+            }
 
+            let count = queue.waiting.len().min(VERDICTS_PER_REQUEST_MAX);
             let mut batch = SettlementBatch::new();
-            for (route, settlement) in queue.waiting.drain(..queue.waiting.len().min(VERDICTS_PER_REQUEST_MAX)) {
+            for (route, settlement) in queue.waiting.drain(..count) {
                 batch.entry(settlement.partition).or_insert_with(|| (route, Vec::new())).1.push(settlement);
             }
+            queue.pacing.record_request(count, queue.waiting.len(), now);
             queue.has_request_in_flight = true;
             self.in_flight.push(Box::pin(send_batch(self.shared.clone(), *node, batch)));
         }
+        held_until
     }
 
     fn handle_response(&mut self, (node, batch, response): CompletedRequest) {

@@ -44,6 +44,9 @@ pub(super) async fn serve(consumer: Rc<Consumer>, attach: Box<Attach>) {
 
     // If the feed has failed, the link has not ended yet.
     consumer.return_unsettled();
+    if let Feed::Queue { consumer: push_consumer, .. } = &sender.feed {
+        push_consumer.stop_pacing();
+    }
     // A client that fails over must not find its own subscription in use.
     subscription.iter_mut().for_each(Subscription::release);
     consumer.returns.stored().await;

@@ -93,6 +93,10 @@ impl PushConsumer {
         }
     }
 
+    pub(super) fn stop_pacing(&self) {
+        self.settlements.stop_pacing();
+    }
+
     /// Tells the leaders that the consumer's keys may go to others. A leader that is not reached learns it from the
     /// end of its connection.
     pub(super) async fn leave(mut self) {

@@ -119,13 +119,13 @@ def test_one_reader(s3: Seaweed, scale: float) -> None:
 
 
 @contextmanager
-def readers(nodes: Nodes, total: int, count: int) -> Iterator[None]:
+def readers(nodes: Nodes, topic: str, total: int, count: int) -> Iterator[None]:
     """Keeps readers going at different offsets, so that they share no downloads."""
     stopped = threading.Event()
 
     def read(start: int) -> None:
         while not stopped.is_set():
-            command = nodes.command("consume", "history", "--from", str(start), "--count", str(count - start))
+            command = nodes.command("consume", topic, "--from", str(start), "--count", str(count - start))
             with Process(command, stdout=DEVNULL, stderr=PIPE) as process:
                 while process.poll() is None and not stopped.wait(0.2):
                     pass
@@ -155,11 +155,20 @@ def test_many_readers(s3: Seaweed, scale: float) -> None:
     with distant_history(s3, scale) as (_, nodes, count):
         alone, memory_alone = measure(nodes)
         total, started = max(2, round(READERS * min(1, scale))), time.monotonic()
-        with readers(nodes, total, count):
+        with readers(nodes, "history", total, count):
             beside, memory_beside = measure(nodes)
             rate = sum(nodes.archive_metric("downloaded_bytes_total")) / MB / (time.monotonic() - started)
-    measured = f"{beside / alone:.1f} times: {beside:.1f} and {alone:.1f} ms; {rate:.0f} MB/s downloaded"
-    report(f"producer's p99 beside {total} readers", measured, "at most 2 times")
+
+        # Any readers compete with the nodes for the cores, so the baseline has as many.
+        nodes.run("topic", "create", "local")
+        nodes.produce("local", range(count))
+        os.sync()
+        with readers(nodes, "local", total, count):
+            beside_local, _ = measure(nodes)
+    measured = f"{beside:.1f} ms; {rate:.0f} MB/s downloaded"
+    report(f"producer's p99 beside {total} archive readers", measured, "")
+    measured = f"{beside / beside_local:.1f} times {beside_local:.1f} ms; {alone:.1f} ms without readers"
+    report("  against readers of local records", measured, "at most 2 times")
     growth = max(after - before for before, after in zip(memory_alone, memory_beside, strict=True))
     report("  more memory per node", f"{growth:.0f} MB", "at most 256 MB")
 

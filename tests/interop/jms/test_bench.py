@@ -1,6 +1,4 @@
-"""Compares one node with Artemis and three nodes with the native work queue, and measures idle links."""
-import json
-import math
+"""Compares one node with Artemis, and measures three nodes, their flushes per message, and idle links."""
 import os
 import re
 import statistics
@@ -91,10 +89,30 @@ def test_three_nodes(client, seconds):
         (own,) = measure(client, [Broker.of(cluster)], seconds)
         for load, label in LOADS.items():
             print_row(f"Highwater, 3 nodes, {label}", own[load])
-        rows = cluster.highwater("bench", "work", "--seconds", str(math.ceil(3 * seconds)), "--warm", str(int(seconds)), "-o", "json")
-    native = [row["acks_per_s"] for row in map(json.loads, rows) if "acks_per_s" in row]
-    print_row("Highwater, 3 nodes, native work queue", native)
-    print_ratios(0.6, own["loop"], native)
+
+
+def test_flushes_per_message(client, seconds):
+    """Counts the WAL flushes of all three nodes, from send to receipt. The client connects to each node in turn."""
+    with KafkaCluster() as cluster:
+        broker = Broker.of(cluster)
+        flushes = []
+        with client.start(broker, "loops", "flushes", str(2 * seconds), broker.urls) as program:
+
+            def flushes_at(line: str) -> float:
+                wait_until(line, lambda: program.check(None) or line in program.out.read_text(), TIMEOUT + 10 * seconds)
+                total = sum(cluster.metric(node, "wal_flush_seconds_count") for node in cluster.running())
+                program.feed([""])
+                return total
+
+            for index in range(len(broker.addresses)):
+                before = flushes_at(f"ready {index}")
+                flushes.append(flushes_at(f"sent {index}") - before)
+            messages = [int(it) for it in re.findall(r"^sent \d+ (\d+)", program.finish(), re.M)]
+
+    print_row("1,000 in flight; connected to node:", range(1, len(messages) + 1))
+    print_row("Messages per second", (it / (2 * seconds) for it in messages))
+    print_row("WAL flushes per message", (it / count for it, count in zip(flushes, messages, strict=True)), 3)
+    print_row("  All rounds (target: at most 0.06)", [sum(flushes) / sum(messages)], 3)
 
 
 @pytest.mark.parametrize("kind", ["temporary-queues", "consumers"])

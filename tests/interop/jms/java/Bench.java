@@ -3,8 +3,8 @@ import java.util.*;
 import java.util.concurrent.*;
 
 /**
- * Arguments: `rates QUEUE SECONDS BROKER…`, where a broker is a list of URLs, or `queues|consumers|temporary-queues QUEUE
- * COUNT`. The first form prints `round BROKER LOAD IN_FLIGHT MESSAGES_PER_SECOND`.
+ * Arguments: `rates|loops QUEUE SECONDS BROKER…`, where a broker is a list of URLs, or `queues|consumers|temporary-queues
+ * QUEUE COUNT`. The first form prints `round BROKER LOAD IN_FLIGHT MESSAGES_PER_SECOND`.
  */
 public class Bench extends Suite {
     static final byte[] BODY = noise(1_024);
@@ -15,6 +15,7 @@ public class Bench extends Suite {
     public static void main(String[] args) throws Exception {
         Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
         if (args[0].equals("rates")) rates(args[1], Double.parseDouble(args[2]), List.of(args).subList(3, args.length));
+        else if (args[0].equals("loops")) loops(args[1], Double.parseDouble(args[2]), args[3].split(","));
         else if (args[0].equals("queues")) createQueues(args[1], Integer.parseInt(args[2]));
         else idle(args[0].equals("consumers"), args[1], Integer.parseInt(args[2]));
         Runtime.getRuntime().halt(0);
@@ -36,6 +37,25 @@ public class Bench extends Suite {
                 }
             }
         }
+    }
+
+    /** Sends and consumes at each node in turn, 1,000 in flight. Waits for a line on stdin before and after each round. */
+    static void loops(String queue, double seconds, String[] nodes) throws Exception {
+        for (int round = -WARM_UP_ROUNDS; round < nodes.length; round++) {
+            var measurement = new Measurement(nodes[Math.floorMod(round, nodes.length)], queue, 1_000, seconds);
+            var received = new Semaphore(0);
+            try (var sending = factory(measurement.url()).createContext(); var receiving = measurement.listen(received, 1_000)) {
+                sending.start();
+                if (round >= 0) pause("ready " + round);
+                int count = measurement.send(sending, received);
+                if (round >= 0) pause("sent " + round + " " + count);
+            }
+        }
+    }
+
+    static void pause(String line) throws Exception {
+        System.out.println(line);
+        System.in.read();
     }
 
     record Measurement(String url, String queue, int inFlight, double seconds) {

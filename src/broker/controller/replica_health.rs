@@ -382,6 +382,11 @@ impl ReplicaHealth {
         self.0.lock().lagging.get(&group).cloned().unwrap_or_default()
     }
 
+    /// Returns the Raft groups that have followers out of sync.
+    pub(crate) fn groups_with_lagging_followers(&self) -> Vec<GroupId> {
+        self.0.lock().lagging.keys().copied().collect()
+    }
+
     /// Forgets the verdicts on Raft groups that no longer exist.
     pub fn retain_lagging_followers(&self, exists: impl Fn(GroupId) -> bool) {
         self.0.lock().lagging.retain(|group, _| exists(*group));

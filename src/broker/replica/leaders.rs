@@ -2,11 +2,18 @@
 //!
 //! A leader is *isolated* while it runs on this node and cannot reach a majority of its group's voters: it may have
 //! been replaced.
+//!
+//! Each change of a leader raises the table's *version*, so that a subscriber visits only what has changed.
 
 use highwater_protocol::types::NodeId;
 use highwater_raft::GroupId;
 use parking_lot::{Mutex, MutexGuard};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::sync::watch;
 
 /// Pause, for each Raft group, between two passes over all of them. It is some twenty times the cost of a pass.
@@ -34,15 +41,47 @@ struct SharedLeaderTable {
 
 #[derive(Default)]
 struct LeaderTable {
-    groups: BTreeMap<GroupId, Leader>,
+    /// Each leader, with the version of its last change.
+    groups: BTreeMap<GroupId, (Leader, u64)>,
+    /// The keys of `groups`, by the version of their last change.
+    by_version: BTreeMap<u64, GroupId>,
+    /// The keys of `groups` that have a leading node, by that node.
+    by_node: BTreeSet<(NodeId, GroupId)>,
     /// The Raft groups that this node leads without reaching a majority, with their epochs.
     isolated: BTreeMap<GroupId, u64>,
+    version: u64,
+    /// The number of calls of [`Leaders::notify_subscribers`].
+    notifications: u64,
+    /// The number of lookups in `groups`.
+    visits: Cell<u64>,
 }
 
 impl LeaderTable {
-    /// Iterates over the leaders as reported to others: an isolated leader counts as none.
-    fn visible_leaders(&self) -> impl Iterator<Item = (GroupId, Leader)> {
-        self.groups.iter().map(|(group, leader)| (*group, self.hide_leader_if_isolated(*group, *leader)))
+    fn stored_leader(&self, group: GroupId) -> Option<Leader> {
+        self.visits.set(self.visits.get() + 1);
+        self.groups.get(&group).map(|(leader, _)| *leader)
+    }
+
+    /// Returns the leader as reported to others: an isolated leader counts as none.
+    fn visible_leader(&self, group: GroupId) -> Option<(GroupId, Leader)> {
+        Some((group, self.hide_leader_if_isolated(group, self.stored_leader(group)?)))
+    }
+
+    fn insert(&mut self, group: GroupId, leader: Leader) {
+        self.remove(group);
+        self.version += 1;
+        self.groups.insert(group, (leader, self.version));
+        self.by_version.insert(self.version, group);
+        self.by_node.extend(leader.node.map(|node| (node, group)));
+        debug_assert_eq!(self.groups.len(), self.by_version.len());
+    }
+
+    fn remove(&mut self, group: GroupId) {
+        let Some((leader, version)) = self.groups.remove(&group) else { return };
+        self.by_version.remove(&version);
+        if let Some(node) = leader.node {
+            self.by_node.remove(&(node, group));
+        }
     }
 
     fn hide_leader_if_isolated(&self, group: GroupId, leader: Leader) -> Leader {
@@ -60,29 +99,50 @@ impl Leaders {
     /// for the first time.
     pub fn record(&self, group: GroupId, node: Option<NodeId>, epoch: u64) {
         let mut table = self.lock();
-        let known = table.groups.entry(group).or_default();
-        if epoch > known.epoch || (epoch == known.epoch && known.node.is_none() && node.is_some()) {
-            *known = Leader { node, epoch };
+        let is_news =
+            |known: Leader| epoch > known.epoch || (epoch == known.epoch && known.node.is_none() && node.is_some());
+        if table.stored_leader(group).is_none_or(is_news) {
+            table.insert(group, Leader { node, epoch });
             drop(table);
-            self.notify_subscribers();
+            self.wake_subscribers();
         }
     }
 
     /// The leader of a Raft group, if one is known.
     pub fn get(&self, group: GroupId) -> Option<Leader> {
-        let known = self.lock();
-        known.groups.get(&group).map(|leader| known.hide_leader_if_isolated(group, *leader))
+        self.lock().visible_leader(group).map(|(_, leader)| leader)
     }
 
     /// Returns the Raft groups that `node` leads, each with its epoch.
     pub fn led_by(&self, node: NodeId) -> Vec<(GroupId, u64)> {
-        let led = |(group, leader): (GroupId, Leader)| (leader.node == Some(node)).then_some((group, leader.epoch));
-        self.lock().visible_leaders().filter_map(led).collect()
+        let table = self.lock();
+        let groups = table.by_node.range((node, GroupId(0))..=(node, GroupId(u64::MAX)));
+        let leaders = groups.filter_map(|(_, group)| table.visible_leader(*group));
+        leaders.filter(|(_, leader)| leader.node.is_some()).map(|(group, leader)| (group, leader.epoch)).collect()
     }
 
     /// Returns the leaders of all known groups.
     pub fn all(&self) -> BTreeMap<GroupId, Leader> {
-        self.lock().visible_leaders().collect()
+        let table = self.lock();
+        table.groups.keys().filter_map(|group| table.visible_leader(*group)).collect()
+    }
+
+    /// Returns the leaders that have changed after `version`, and advances that to the table's version.
+    pub(crate) fn take_changes(&self, version: &mut u64) -> Vec<(GroupId, Leader)> {
+        let table = self.lock();
+        let changed = table.by_version.range(std::mem::replace(version, table.version) + 1..);
+        changed.filter_map(|(_, group)| table.visible_leader(*group)).collect()
+    }
+
+    /// Returns the table's version, and the number of calls of [`Self::notify_subscribers`].
+    pub(crate) fn change_counts(&self) -> (u64, u64) {
+        let table = self.lock();
+        (table.version, table.notifications)
+    }
+
+    /// Returns how often the leader of a Raft group has been looked up, which measures the work of the table's users.
+    pub fn visits(&self) -> u64 {
+        self.lock().visits.get()
     }
 
     /// Sets the Raft groups, each with its epoch, that this node leads without reaching a majority. Clients are not
@@ -90,9 +150,14 @@ impl Leaders {
     pub fn set_isolated(&self, groups: &BTreeMap<GroupId, u64>) {
         let mut table = self.lock();
         if table.isolated != *groups {
-            table.isolated.clone_from(groups);
+            let previous = std::mem::replace(&mut table.isolated, groups.clone());
+            for group in previous.keys().chain(groups.keys()).filter(|group| previous.get(group) != groups.get(group)) {
+                if let Some(leader) = table.stored_leader(*group) {
+                    table.insert(*group, leader);
+                }
+            }
             drop(table);
-            self.notify_subscribers();
+            self.wake_subscribers();
         }
     }
 
@@ -104,6 +169,11 @@ impl Leaders {
     /// Notifies subscribers although no leader has changed. Called when other data that is reported with this table
     /// changes: replica health.
     pub fn notify_subscribers(&self) {
+        self.lock().notifications += 1;
+        self.wake_subscribers();
+    }
+
+    fn wake_subscribers(&self) {
         self.0.changed.send_modify(|count| *count += 1);
     }
 
@@ -120,16 +190,45 @@ impl Leaders {
 
     /// Removes a deleted Raft group.
     pub fn remove(&self, group: GroupId) {
-        self.lock().groups.remove(&group);
+        self.lock().remove(group);
     }
 
     /// Removes the Raft groups that `exists` rejects.
     pub fn retain(&self, exists: impl Fn(GroupId) -> bool) {
-        self.lock().groups.retain(|group, _| exists(*group));
+        let mut table = self.lock();
+        let removed: Vec<_> = table.groups.keys().copied().filter(|group| !exists(*group)).collect();
+        removed.into_iter().for_each(|group| table.remove(group));
     }
 
     /// Subscribes to a counter that rises when a leader changes or `notify_subscribers` is called.
     pub fn subscribe(&self) -> watch::Receiver<u64> {
         self.0.changed.subscribe()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changes_name_each_raft_group_once_and_include_isolation() {
+        let leaders = Leaders::default();
+        let mut version = 0;
+        (1..=3).for_each(|group| leaders.record(GroupId(group), Some(NodeId(1)), 1));
+        assert_eq!(leaders.take_changes(&mut version).len(), 3);
+
+        leaders.record(GroupId(1), Some(NodeId(1)), 1);
+        leaders.record(GroupId(2), None, 2);
+        leaders.record(GroupId(2), Some(NodeId(2)), 2);
+        assert_eq!(leaders.take_changes(&mut version), [(GroupId(2), Leader { node: Some(NodeId(2)), epoch: 2 })]);
+
+        leaders.set_isolated(&BTreeMap::from([(GroupId(3), 1)]));
+        assert_eq!(leaders.take_changes(&mut version), [(GroupId(3), Leader { node: None, epoch: 1 })]);
+        assert_eq!(leaders.led_by(NodeId(1)), [(GroupId(1), 1)]);
+
+        leaders.set_isolated(&BTreeMap::new());
+        leaders.retain(|group| group != GroupId(1));
+        assert_eq!(leaders.take_changes(&mut version), [(GroupId(3), Leader { node: Some(NodeId(1)), epoch: 1 })]);
+        assert_eq!(leaders.led_by(NodeId(1)), [(GroupId(3), 1)]);
     }
 }

@@ -166,7 +166,8 @@ fn fuzz_gossip(data: &[u8]) {
     let response = decode_checked::<GossipMessage>(&response).expect("the gossip response should decode");
     let led_groups: Vec<_> =
         controller.leaders().led_by(LOCAL_NODE).iter().map(|(group, epoch)| (group.0, *epoch)).collect();
-    assert_eq!(response.led_groups, led_groups);
+    let is_partial = decode_checked::<GossipMessage>(data).is_some_and(|request| request.is_partial);
+    assert_eq!(response.led_groups, if is_partial { Vec::new() } else { led_groups });
 
     let Some(GossipMessage { led_groups: groups, replica_health, shutting_down: ending, disk_full: full, .. }) =
         decode_checked::<GossipMessage>(data)

@@ -1,5 +1,12 @@
 //! Gossip of leaderships, replica health, lag, free space and shutdowns. When its own state changes, a node sends that
 //! state to all others, and each responds with its own.
+//!
+//! A message says nothing about the Raft groups that it omits, in any release. So most are *partial*: they name only
+//! the leaderships that have changed.
+
+mod sender;
+
+pub use sender::run;
 
 use crate::{
     controller::{
@@ -7,24 +14,16 @@ use crate::{
         machine::{GroupPurpose, Placement},
     },
     replica::Leader,
-    runtime::{Env, PeerClient, Service},
 };
 use bytes::Bytes;
 use highwater_protocol::{
     api::{DamagedRange, OutOfSyncReplica, Problem, StorageReport},
-    clock, limits,
+    limits,
     types::{NodeId, VERSION, decode, encode},
 };
 use highwater_raft::{GroupId, group::TERMS_PER_ERA};
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
-
-/// The shortest delay during which changes of this node's state are batched into one message.
-const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// The interval at which this node's state is sent again even if unchanged, to make up for lost messages.
-const RESEND_INTERVAL: Duration = Duration::from_secs(5);
-/// The timeout of one exchange.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(1);
+use std::collections::BTreeMap;
 
 /// What two nodes tell each other about themselves in one exchange.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,13 +92,26 @@ pub struct GossipMessage {
     /// The sender's [`Controller::baseline_level`], if it has one; releases before 0.1.4 send none.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub baseline_level: Option<u32>,
+    /// Whether `led_groups` has only changes, so that the response needs none. Releases before 0.1.4 ignore it.
+    #[serde(rename = "c", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
 }
 
-fn encode_local_state(controller: &Controller) -> Bytes {
+/// The leaderships of this node that a message names.
+enum Leaderships {
+    All,
+    /// These Raft groups, each with its epoch.
+    Only(Vec<(GroupId, u64)>),
+}
+
+fn encode_local_state(controller: &Controller, leaderships: Leaderships) -> Bytes {
     let node = controller.node();
     let reports = controller.replica_health();
-    let led_groups: Vec<_> =
-        controller.leaders().led_by(node).into_iter().map(|(group, epoch)| (group.0, epoch)).collect();
+    let (led_groups, is_partial) = match leaderships {
+        Leaderships::All => (controller.leaders().led_by(node), false),
+        Leaderships::Only(groups) => (groups, true),
+    };
+    let led_groups: Vec<_> = led_groups.into_iter().map(|(group, epoch)| (group.0, epoch)).collect();
 
     let replica_health =
         reports.problems_of(node).into_iter().map(|(group, problem)| (group.0, problem as u8)).collect();
@@ -132,6 +144,7 @@ fn encode_local_state(controller: &Controller) -> Bytes {
         relayed_kafka_listeners: kafka_listeners_of_peers(controller),
         baseline_level: Some(controller.baseline_level()).filter(|level| *level > 0),
         problems: reports.node_problems_of(node),
+        is_partial,
     })
 }
 
@@ -152,7 +165,8 @@ fn round_down(bytes: u64) -> u64 {
     bytes >> dropped_bits << dropped_bits
 }
 
-fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
+/// Records a message, and returns the leaderships that a response to it names.
+fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) -> Leaderships {
     let Ok(GossipMessage {
         led_groups,
         replica_health,
@@ -175,9 +189,10 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
         relayed_kafka_listeners,
         problems,
         baseline_level,
+        is_partial,
     }) = decode(message)
     else {
-        return;
+        return Leaderships::All;
     };
 
     // Before the feature level, whose report permits a raise to the baseline.
@@ -227,6 +242,8 @@ fn apply_message(controller: &Controller, from: NodeId, message: &Bytes) {
             controller.replica_health().set_lagging_followers(GroupId(group), followers);
         }
     }
+
+    if is_partial { Leaderships::Only(Vec::new()) } else { Leaderships::All }
 }
 
 /// Checks a claim to lead a Raft group. A wrong claim would be trusted until this node restarts, and send clients to
@@ -237,55 +254,18 @@ fn can_lead(node: NodeId, epoch: u64, placement: Option<&Placement>) -> bool {
     epoch <= limits::TERM_MAX && placement.is_none_or(|it| it.hosted_by(node).is_some() || is_repaired_controller(it))
 }
 
-/// Serves [`Service::Gossip`]: records the Raft groups that `from` leads, and returns those that this node leads.
+/// Serves [`Service::Gossip`](crate::runtime::Service::Gossip): records the state of `from`, and returns this node's.
 pub fn exchange(controller: &Controller, from: NodeId, message: &Bytes) -> Bytes {
-    apply_message(controller, from, message);
-    encode_local_state(controller)
-}
-
-/// Gossips with all other nodes, until this node stops.
-pub async fn run(controller: Controller, peer_client: Arc<dyn PeerClient>, env: Env) {
-    let mut changed = controller.leaders().subscribe();
-    let mut last_sent = Bytes::new();
-    let mut last_recipients = Vec::new();
-    let mut resend_at = clock::now();
-
-    loop {
-        let others = peer_client.live_peers();
-        let local_state = encode_local_state(&controller);
-        if local_state != last_sent || others != last_recipients || clock::now() >= resend_at {
-            for to in &others {
-                let controller = controller.clone();
-                let peer_client = peer_client.clone();
-                let local_state = local_state.clone();
-                let to = *to;
-                env.spawn(async move {
-                    if let Ok(response) =
-                        peer_client.send_request(to, Service::Gossip, local_state, EXCHANGE_TIMEOUT).await
-                    {
-                        apply_message(&controller, to, &response);
-                    }
-                });
-            }
-            last_sent = local_state;
-            last_recipients = others;
-            resend_at = clock::now() + RESEND_INTERVAL;
-        }
-
-        tokio::time::sleep(controller.leaders().coalescing_delay(BATCH_DELAY)).await;
-        tokio::select! {
-            biased;
-            result = changed.changed() => if result.is_err() { return },
-            () = tokio::time::sleep_until(resend_at) => {}
-        }
-    }
+    encode_local_state(controller, apply_message(controller, from, message))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::{PeerClient, Service};
+    use std::{sync::Arc, time::Duration};
 
-    struct UnreachablePeers;
+    pub(super) struct UnreachablePeers;
 
     impl PeerClient for UnreachablePeers {
         fn send_request(
@@ -324,7 +304,7 @@ mod tests {
             controller.replica_health().versions().remove(&NodeId(2))
         };
 
-        assert_eq!(version_after(encode_local_state(&controller)), Some(Some(VERSION.to_owned())));
+        assert_eq!(version_after(encode_local_state(&controller, Leaderships::All)), Some(Some(VERSION.to_owned())));
         assert_eq!(version_after(encode(&GossipMessage::default())), Some(None));
     }
 
@@ -348,7 +328,7 @@ mod tests {
     fn gossip_carries_a_bounded_number_of_damaged_ranges() {
         let controller = Controller::new(NodeId(1), crate::replica::Leaders::default(), Arc::new(UnreachablePeers));
         controller.replica_health().set_damage(NodeId(1), vec![DamagedRange::default(); 10_000]);
-        let message = encode_local_state(&controller);
+        let message = encode_local_state(&controller, Leaderships::All);
         assert!(message.len() < 10_000, "{} bytes", message.len());
 
         apply_message(&controller, NodeId(2), &message);

@@ -5,7 +5,7 @@ use crate::{
     Broker,
     controller::{
         CommandOutput,
-        machine::{AlterTopic, Command, CreateTopic, Metadata, SettingError, Settings, Topic},
+        machine::{AlterTopic, Command, CreateTopic, GroupPurpose, Metadata, SettingError, Settings, Topic},
         planner,
     },
     replica::{Leader, Leaders},
@@ -36,14 +36,35 @@ const LONG_POLL_WAIT_MAX: Duration = Duration::from_secs(2);
 const COALESCE_DELAY: Duration = Duration::from_millis(3);
 const COALESCE_DELAY_PER_WAITER: Duration = Duration::from_micros(20);
 const COALESCE_DELAY_MAX: Duration = Duration::from_millis(100);
+/// The number of leader changes from which a long poll ends without a check of the topics that they concern.
+const LEADER_CHANGES_MAX: u64 = 256;
 
 impl Broker {
-    /// Returns a counter that rises with each change of the metadata or of a leader that this node learns of.
-    pub(super) fn metadata_change_count(&self) -> u64 {
-        *self.controller.leaders().subscribe().borrow() + *self.controller.watch_metadata_version().borrow()
+    /// Returns a counter that rises with each change that this node learns of, and the version of the table of leaders
+    /// that it includes. A leader change adds 1, and any other change [`LEADER_CHANGES_MAX`].
+    fn metadata_change_count(&self) -> (u64, u64) {
+        let (leaders_version, notifications) = self.controller.leaders().change_counts();
+        let other_changes = notifications + *self.controller.watch_metadata_version().borrow();
+        (other_changes.wrapping_mul(LEADER_CHANGES_MAX).wrapping_add(leaders_version), leaders_version)
     }
 
-    /// Waits for a change of metadata or leaders that the client has not seen, up to the request's `wait_ms`.
+    /// Whether a change after the count `seen` concerns a client of the named topics, or of all. Advances `seen`.
+    fn take_relevant_change(&self, seen: &mut u64, names: Option<&[TopicName]>) -> bool {
+        let (count, leaders_version) = self.metadata_change_count();
+        let changes = count.wrapping_sub(std::mem::replace(seen, count));
+        let Some(names) = names.filter(|_| changes < LEADER_CHANGES_MAX) else { return true };
+
+        let metadata = self.controller.metadata();
+        let is_relevant = |group: &GroupId| match metadata.groups.get(group).map(|placement| placement.purpose) {
+            Some(GroupPurpose::Partition(at)) => metadata.name_of(at.topic).is_some_and(|name| names.contains(name)),
+            _ => true,
+        };
+        let mut seen_version = leaders_version.saturating_sub(changes);
+        self.controller.leaders().take_changes(&mut seen_version).iter().any(|(group, _)| is_relevant(group))
+    }
+
+    /// Waits for a change of metadata or leaders that the client has not seen, up to the request's `wait_ms`. The
+    /// leaders of topics that the request does not name are ignored.
     pub(super) async fn wait_for_metadata_change(&self, request: &api::Metadata) {
         // Respond at once if the client has no earlier response, or if this node has no metadata yet.
         if request.wait_ms == 0
@@ -55,24 +76,36 @@ impl Broker {
 
         let mut leaders = self.controller.leaders().subscribe();
         let mut metadata = self.controller.watch_metadata_version();
+        let names = request.topics.as_deref();
+        let mut seen = request.last_change_count;
+        // Returns the time for which it has coalesced changes.
         let changed = async {
-            while self.metadata_change_count() == request.last_change_count {
-                tokio::select! {
-                    biased;
-                    result = leaders.changed() => if result.is_err() { return },
-                    result = metadata.changed() => if result.is_err() { return },
+            loop {
+                while self.metadata_change_count().0 == seen {
+                    tokio::select! {
+                        biased;
+                        result = leaders.changed() => if result.is_err() { return Duration::ZERO },
+                        result = metadata.changed() => if result.is_err() { return Duration::ZERO },
+                    }
+                }
+
+                // Changes come in bursts: a new term is followed by its leader, and a node's leaderships move together.
+                let other_waiters = u32::try_from(self.metadata_waiters.receiver_count() - 1).unwrap_or(u32::MAX);
+                let delay = (COALESCE_DELAY + COALESCE_DELAY_PER_WAITER * other_waiters).min(COALESCE_DELAY_MAX);
+                tokio::time::sleep(delay).await;
+                if self.take_relevant_change(&mut seen, names) {
+                    return delay;
                 }
             }
         };
 
         let max_wait = Duration::from_millis(request.wait_ms.into()).min(LONG_POLL_WAIT_MAX);
         let _waiter = self.metadata_waiters.subscribe();
-        if tokio::time::timeout(max_wait, changed).await.is_ok() {
-            // Changes come in bursts: a new term is followed by its leader, and a node's leaderships move together.
-            let other_waiters = u32::try_from(self.metadata_waiters.receiver_count() - 1).unwrap_or(u32::MAX);
-            let delay = (COALESCE_DELAY + COALESCE_DELAY_PER_WAITER * other_waiters).min(COALESCE_DELAY_MAX);
-            let delay = Leaders::coalescing_delay_for(self.count_partitions(request.topics.as_deref()), delay);
-            tokio::time::sleep(delay).await;
+        if let Ok(waited) = tokio::time::timeout(max_wait, changed).await {
+            let remaining = Leaders::coalescing_delay_for(self.count_partitions(names), waited) - waited;
+            if !remaining.is_zero() {
+                tokio::time::sleep(remaining).await;
+            }
         }
     }
 
@@ -95,7 +128,7 @@ impl Broker {
 
     pub(super) fn metadata(&self, request: &api::Metadata) -> Result<api::MetadataAnswer, Refused> {
         // The counter is read before the metadata: a change in between is reported twice rather than never.
-        let change_count = self.metadata_change_count();
+        let (change_count, _) = self.metadata_change_count();
         let metadata = self.joined_metadata()?;
         // This may have changed during a long poll, and all topics would then appear to be deleted.
         self.check_login()?;

@@ -52,8 +52,8 @@ pub struct Metadata {
     /// milliseconds.
     #[serde(rename = "w", default)]
     pub wait_ms: u32,
-    /// Value of `change_count` in this node's last response to the client; if it has changed since, the node responds
-    /// immediately.
+    /// Value of `change_count` in this node's last response to the client; the node responds immediately if the
+    /// metadata or a leader of `topics` has changed since.
     #[serde(rename = "a", default)]
     pub last_change_count: u64,
 }
@@ -70,7 +70,7 @@ pub struct MetadataAnswer {
     /// Requested topics that exist.
     #[serde(rename = "t", default)]
     pub topics: Vec<TopicMetadata>,
-    /// Number of metadata and leader changes that this node has seen; the client sends it back as `last_change_count`.
+    /// Marks the metadata and leader changes that this node has seen; the client sends it back as `last_change_count`.
     #[serde(rename = "c", default)]
     pub change_count: u64,
     /// Whether this node reaches no majority of the nodes; never set before release 0.1.4.

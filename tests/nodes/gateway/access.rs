@@ -239,7 +239,7 @@ async fn broker_coalesces_rapid_metadata_changes_when_many_clients_are_long_poll
             tokio::task::spawn_local(async move {
                 let mut after = 0;
                 loop {
-                    let request = api::Metadata { topics: Some(Vec::new()), wait_ms: 2_000, last_change_count: after };
+                    let request = api::Metadata { topics: None, wait_ms: 2_000, last_change_count: after };
                     let Ok(Message::MetadataAnswer(response)) = broker.clone().handle_request(request.into()).await
                     else {
                         return;

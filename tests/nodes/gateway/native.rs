@@ -502,6 +502,28 @@ async fn long_polling_metadata_request_returns_when_metadata_changes_or_its_wait
     .await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn long_polling_metadata_request_ignores_the_leaders_of_topics_that_it_does_not_name() {
+    run_local(async {
+        let node = test_node().await;
+        let mut client = node.client().await;
+        let mut poll_metadata = async |topics, last_change_count| {
+            let started = Instant::now();
+            let request = api::Metadata { topics, wait_ms: 1_500, last_change_count };
+            let Message::MetadataAnswer(response) = client.request(request, None).await.message else {
+                panic!("expected metadata")
+            };
+            (response, started.elapsed().as_millis())
+        };
+
+        let (known, _) = poll_metadata(None, 0).await;
+        set_role(&node.replica_handles[1], 2, true);
+        assert_eq!(poll_metadata(Some(Vec::new()), known.change_count).await.1, 1_500);
+        assert_eq!(poll_metadata(Some(vec![known.topics[0].name.clone()]), known.change_count).await.1, 3);
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn malformed_frame_closes_only_the_quic_connection_that_sent_it() {
     run_local(async {

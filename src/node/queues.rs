@@ -8,15 +8,12 @@
 use super::replicas::ReplicaManager;
 use highwater_broker::{
     controller::{Controller, machine::Settings},
-    partition::{Role, Watermarks, machine::DedupWindow},
+    partition::{Role, Scan, Scans, Watermarks, machine::DedupWindow},
 };
 use highwater_protocol::{clock, types::TopicPartition};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::time::Instant;
 
-/// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own
-/// leadership just after the node has learnt of it.
-const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 /// The interval at which a leader is sent its queues again, to make up for failed proposals. It doubles up to a
 /// maximum while nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
@@ -34,15 +31,10 @@ struct Sent {
 
 /// Sends leaders their topics' queues, for as long as the node runs.
 pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
-    let mut metadata = controller.watch_metadata_version();
-    let mut leaders = controller.leaders().subscribe();
-    let mut level = controller.watch_feature_level();
+    let mut scans = Scans::new(&controller);
+    let mut scan = Scan::All;
     let mut sent = BTreeMap::<TopicPartition, Sent>::new();
     loop {
-        tokio::time::sleep(controller.leaders().coalescing_delay(DEBOUNCE_DELAY)).await;
-        metadata.mark_unchanged();
-        leaders.mark_unchanged();
-
         let snapshot = controller.metadata();
         let feature_level = controller.feature_level();
         let default_window = snapshot.dedup_window(&Settings::default());
@@ -51,7 +43,13 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
         if sent.len() > hosted.len() {
             sent.retain(|partition, _| hosted.contains_key(partition));
         }
-        for (partition, handle) in hosted.iter() {
+        let selected: Vec<_> = match &scan {
+            Scan::All => hosted.iter().collect(),
+            Scan::Only(partitions) => {
+                partitions.iter().filter_map(|partition| hosted.get_key_value(partition)).collect()
+            }
+        };
+        for (partition, handle) in selected {
             let Watermarks { role: Role::Leader, epoch, ready, .. } = handle.watermarks() else { continue };
             let Some(topic) = snapshot.topic(partition.topic) else { continue };
             let state = (epoch, ready, feature_level);
@@ -71,12 +69,7 @@ pub(super) async fn run(manager: ReplicaManager, controller: Controller) {
         }
         drop(hosted);
 
-        tokio::select! {
-            biased;
-            result = metadata.changed() => if result.is_err() { return },
-            result = level.changed() => if result.is_err() { return },
-            result = leaders.changed() => if result.is_err() { return },
-            () = tokio::time::sleep(RESYNC_INTERVAL) => {}
-        }
+        let Some(next) = scans.wait(controller.leaders().coalescing_delay(Duration::ZERO)).await else { return };
+        scan = next;
     }
 }

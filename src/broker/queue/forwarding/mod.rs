@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     controller::Controller,
-    partition::{Handle, Partitions, Role},
+    partition::{Handle, Partitions, Role, Scan, Scans},
     runtime::{BytePool, Env, PeerClient},
 };
 use futures_util::{
@@ -47,13 +47,8 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The delay during which changes of metadata and leaders are batched. It also covers a replica that reports its own
-/// leadership just after the node has learnt of it.
-const DEBOUNCE_DELAY: Duration = Duration::from_millis(10);
 /// The least delay for each hosted partition, which keeps the listing at a few percent of a core.
 const PAUSE_PER_PARTITION: Duration = Duration::from_micros(100);
-/// The interval at which the hosted partitions are listed although no change was announced.
-const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval at which a replica with pending records checks whether it has become a ready leader.
 const LEADERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -96,22 +91,28 @@ pub async fn run(
 impl Forwarder {
     /// Keeps one task for each hosted replica.
     async fn watch_partitions(&self) {
-        let mut metadata = self.controller.watch_metadata_version();
-        let mut leaders = self.controller.leaders().subscribe();
+        let mut scans = Scans::new(&self.controller);
+        let mut scan = Scan::All;
         let mut watched: BTreeMap<TopicPartition, (Arc<Notify>, AbortHandle)> = BTreeMap::new();
         let mut tasks = FuturesUnordered::new();
 
         loop {
             let hosted = self.partitions.all();
-            watched.retain(|partition, (signal, task)| {
+            let selected: BTreeSet<_> = match scan {
+                Scan::All => hosted.keys().chain(watched.keys()).copied().collect(),
+                Scan::Only(partitions) => partitions.into_iter().collect(),
+            };
+            for partition in &selected {
+                let handle = hosted.get(partition);
                 // A replica that was opened again has a new signal.
-                let is_open = hosted.get(partition).is_some_and(|it| Arc::ptr_eq(signal, &it.forwarding_signal()));
-                if !is_open {
+                if let Some((signal, task)) = watched.get(partition)
+                    && !handle.is_some_and(|handle| Arc::ptr_eq(signal, &handle.forwarding_signal()))
+                {
                     task.abort();
+                    watched.remove(partition);
                 }
-                is_open
-            });
-            for (partition, handle) in hosted.iter() {
+
+                let Some(handle) = handle else { continue };
                 let (signal, _) = watched.entry(*partition).or_insert_with(|| {
                     let (task, abort) = abortable(self.forward_partition(handle.clone()));
                     tasks.push(task);
@@ -124,25 +125,17 @@ impl Forwarder {
             let partition_count = u32::try_from(hosted.len()).unwrap_or(u32::MAX);
             drop(hosted);
 
-            let changed = async {
-                let result = tokio::select! {
-                    biased;
-                    result = metadata.changed() => result,
-                    result = leaders.changed() => result,
-                    () = tokio::time::sleep(RESCAN_INTERVAL) => Ok(()),
-                };
-                tokio::time::sleep(DEBOUNCE_DELAY.max(PAUSE_PER_PARTITION * partition_count)).await;
-                result
-            };
             let run_tasks = async {
                 while tasks.next().await.is_some() {}
                 std::future::pending::<()>().await;
             };
-            tokio::select! {
+            let next = tokio::select! {
                 biased;
-                result = changed => if result.is_err() { return },
-                () = run_tasks => {}
-            }
+                next = scans.wait(PAUSE_PER_PARTITION * partition_count) => next,
+                () = run_tasks => None,
+            };
+            let Some(next) = next else { return };
+            scan = next;
         }
     }
 

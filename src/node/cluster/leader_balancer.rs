@@ -74,7 +74,14 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
             return Ok(());
         }
         let moves_max = limits::TRANSFERS_AT_ONCE.max(manager.partitions().all().len() / REPLICAS_PER_MOVE);
-        let hosted = manager.sweep(&mut sweep, []);
+        let has_broken_link = has_broken_link(controller);
+        let metadata = controller.metadata();
+        let is_preferred = |hosted: &HostedReplica| {
+            let placement = metadata.groups.get(&hosted.raft.id());
+            placement.is_some_and(|placement| placement.preferred_leader() == Some(controller.node()))
+        };
+        let hosted =
+            manager.sweep(&mut sweep, [], |hosted| hosted.is_leading() && (has_broken_link || !is_preferred(hosted)));
         let bypassed = bypass_broken_links(controller, &hosted, &peers).await;
         let commit_time = manager.host().delays().commit_time(|node| may_lead(controller, node.into()));
         let is_target = |node: &NodeId| {
@@ -87,6 +94,12 @@ pub(crate) async fn run(manager: &ReplicaManager, controller: &Controller, peer_
         bypassed
     };
     controller.background().periodic("transfer leaderships", POLL_INTERVAL, round).await;
+}
+
+/// Whether this node's link to any other is broken.
+fn has_broken_link(controller: &Controller) -> bool {
+    let reports = controller.replica_health();
+    controller.metadata().nodes.keys().any(|other| reports.is_link_broken(controller.node(), *other))
 }
 
 /// Counts the members of a Raft group to which `node` has no working link.
@@ -108,8 +121,7 @@ async fn bypass_broken_links(
     hosted: &BTreeMap<GroupId, HostedReplica>,
     peers: &[NodeId],
 ) -> Result<(), String> {
-    let reports = controller.replica_health();
-    if !controller.metadata().nodes.keys().any(|other| reports.is_link_broken(controller.node(), *other)) {
+    if !has_broken_link(controller) {
         return Ok(());
     }
 

@@ -133,7 +133,11 @@ impl MemberChanger<'_> {
             let changing = changing.update(&metadata);
             changing_count = changing.len();
             let mut failed = self.failed.take();
-            let hosted = self.manager.sweep(&mut sweep, changing.iter().chain(failed.keys()).copied());
+            let hosted = self.manager.sweep(
+                &mut sweep,
+                changing.iter().chain(failed.keys()).copied(),
+                HostedReplica::is_leading,
+            );
             let queued = moves::regulate(self.manager, self.controller, &metadata, changing, &hosted).await;
             let unfit = metadata.nodes.keys().copied().filter(|id| !leader_balancer::may_lead(self.controller, *id));
             let round = Rc::new(Round { queued, unfit: unfit.collect(), synced: OnceCell::new() });

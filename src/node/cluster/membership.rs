@@ -61,8 +61,13 @@ async fn watch_isolation(manager: &ReplicaManager, controller: &Controller) {
         let has_stalled_disk = controller.replica_health().fault_of(controller.node()) == Some(NodeState::DiskStalled);
 
         let view = Some((peers.clone(), has_stalled_disk));
+        let has_silent_peer = peers.values().any(|peer| peer.state == State::Suspected(Suspicion::Silent));
+        if !has_silent_peer && !has_stalled_disk && isolated.is_empty() {
+            previous_view = None;
+            continue;
+        }
         let hosted = match previous_view == view {
-            true => manager.sweep(&mut sweep, isolated.keys().copied()),
+            true => manager.sweep(&mut sweep, isolated.keys().copied(), HostedReplica::is_leading),
             false => manager.hosted_replicas(),
         };
         previous_view = view;

@@ -206,7 +206,7 @@ impl HealthMonitor {
         // A verdict that says "in sync" must never wait for the sweep: an operator may stop another node because of it.
         let mut urgent = self.0.host.take_unloaded_groups();
         urgent.append(&mut history.undecided);
-        for (group, hosted) in self.0.manager.sweep(&mut history.sweep, urgent) {
+        for (group, hosted) in self.0.manager.sweep(&mut history.sweep, urgent, HostedReplica::is_leading) {
             let previous_tracker = history.trackers.remove(&group);
             let Some((term, followers)) = follower_progress(&hosted, self.0.host.delays(), is_down) else {
                 continue;

@@ -51,6 +51,10 @@ pub(super) struct HostedReplica {
 }
 
 impl HostedReplica {
+    pub(super) fn is_leading(&self) -> bool {
+        self.raft.role().borrow().leading
+    }
+
     /// Gives up leadership at once, without a successor and without using the disk: the replica's clients are told to find
     /// another leader, and the other voters elect one. Does nothing unless the replica leads and there are other voters.
     pub(super) fn resign(&self) {
@@ -174,15 +178,16 @@ impl ReplicaManager {
         self.0.hosted.lock().contains_key(&group)
     }
 
-    /// Returns the replicas for the next round of a periodic check, with those of the Raft groups in `urgent`.
+    /// Returns the replicas for the next round of a periodic check that pass `needs_check`, with all those of the Raft
+    /// groups in `urgent`. `needs_check` runs under a lock, and must not use this manager.
     pub(super) fn sweep(
         &self,
         sweep: &mut Sweep,
         urgent: impl IntoIterator<Item = GroupId>,
+        needs_check: impl Fn(&HostedReplica) -> bool,
     ) -> BTreeMap<GroupId, HostedReplica> {
-        let mut groups = self.0.host.loaded_groups();
-        groups.extend(urgent);
-        sweep.select(&self.0.hosted.lock(), &groups)
+        let loaded = self.0.host.loaded_groups();
+        sweep.select(&self.0.hosted.lock(), &loaded, urgent, needs_check)
     }
 
     fn lock_restart_tracker(&self) -> MutexGuard<'_, RestartTracker> {

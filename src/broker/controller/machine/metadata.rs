@@ -352,6 +352,14 @@ impl Metadata {
         Some(Self { groups, ..self.clone() })
     }
 
+    /// Returns the Raft groups that were added, changed or removed since `earlier`. It skips what the snapshots share.
+    pub fn groups_changed_since(&self, earlier: &Self) -> Vec<GroupId> {
+        let changed = earlier.groups.diff(&self.groups).map(|difference| match difference {
+            DiffItem::Add(id, _) | DiffItem::Update { new: (id, _), .. } | DiffItem::Remove(id, _) => *id,
+        });
+        changed.collect()
+    }
+
     /// Whether a compacted topic is new or differs from that in `earlier`.
     pub fn has_changed_compacted_topic(&self, earlier: &Self) -> bool {
         earlier.topics.diff(&self.topics).any(|difference| match difference {

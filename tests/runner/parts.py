@@ -230,6 +230,7 @@ def searches(effort: int) -> list[Part]:
         part("simulation-workloads", "seeds of every kind", *workloads),
         part("simulation-replays", "repeated seeds, and the saved scripts", *replays),
         part("simulation-coverage", "seeds that reach every coverage point", simulate("--require-coverage", 60)),
+        part("simulation-upkeep", "the cost of a leader change among 50 nodes", simulated_clusters("upkeep")),
         part("mirror-simulated", "switchovers and failovers with crashes", simulated_clusters("mirrors")),
         part("archive-simulated", "tiered storage on a store with faults", simulated_clusters("archive")),
         part("ageing-long", "years of use at a constant cost", Command(f"{CHAOS} age --generations {200 * effort}")),

@@ -42,6 +42,7 @@ mod script;
 mod seed_set;
 mod storage;
 mod transactions;
+mod upkeep;
 mod world;
 
 pub use coverage::{Coverage, format_coverage};
@@ -53,6 +54,7 @@ pub use schedule::{FaultKind, FaultSchedule};
 pub use script::Script;
 pub use seed_set::{SeedBudget, SeedSet, Totals, run_seeds};
 pub use storage::{DamageKind, FileKind};
+pub use upkeep::leader_change_cost;
 
 use crate::{
     QueueWorkload,

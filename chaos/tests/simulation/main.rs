@@ -11,3 +11,4 @@ mod queues;
 mod real;
 mod simulated;
 mod simulator;
+mod upkeep;

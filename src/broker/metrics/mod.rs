@@ -93,6 +93,8 @@ pub struct MetricFamilies {
     pub produce_seconds: LatencyHistogram,
     /// Fetches that were completed. Written by sessions.
     pub fetch_requests: Counter,
+    /// Partitions that fetches have read or waited for. Written by sessions.
+    pub fetch_partitions: Counter,
     /// Bytes of batches that were sent to consumers. Written by the broker.
     pub fetch_bytes: Counter,
     /// Records that were acknowledged, by topic. Written by the broker.
@@ -257,6 +259,8 @@ impl MetricFamilies {
         let help = "Produce request latency, from admission to response";
         registry.register_with_unit("produce", help, Unit::Seconds, self.produce_seconds.clone());
         registry.register("fetch_requests", "Fetch requests completed", self.fetch_requests.clone());
+        let help = "Partitions that fetch requests have read or waited for";
+        registry.register("fetch_partitions", help, self.fetch_partitions.clone());
         let help = "Bytes of batches sent to consumers";
         registry.register_with_unit("fetch", help, Unit::Bytes, self.fetch_bytes.clone());
 

@@ -265,14 +265,14 @@ impl PartitionLogic {
 
     fn park(&mut self, status: &RaftStatus, park: ParkRequest) {
         let watermarks = self.shared.watermarks.read();
-        let ParkRequest { wake_at, epoch, waiter } = park;
+        let ParkRequest { wake_at, epoch, seen, waiter } = park;
         observe::waiter_parked(&self.shared, wake_at, waiter.token());
         self.waiters.park(
             wake_at,
             waiter,
             watermarks.bytes_at_hw,
             watermarks.high_watermark,
-            epoch != watermarks.epoch || !status.open,
+            epoch != watermarks.epoch || !status.open || seen.is_some_and(|seen| *seen != watermarks),
         );
     }
 }
@@ -467,6 +467,9 @@ impl ReplicaLogic for PartitionLogic {
             self.waiters.queue_all_wakeups(WakeReason::RoleChanged);
         } else if previous.log_start != watermarks.log_start {
             self.waiters.queue_all_wakeups(WakeReason::Truncated);
+        } else if previous.high_watermark == end && previous.last_stable != watermarks.last_stable {
+            // Readers of committed records wait for the high watermark, which has not moved.
+            self.waiters.queue_all_wakeups(WakeReason::Ready);
         } else {
             self.waiters.queue_due_wakeups(watermarks.bytes_at_hw, watermarks.high_watermark);
         }

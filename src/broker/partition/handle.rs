@@ -154,6 +154,9 @@ pub struct ParkRequest {
     /// The epoch that the session saw in the watermarks. If the replica's epoch differs by now, the waiter is woken at
     /// once.
     pub epoch: u64,
+    /// All the watermarks that the reader saw, for a waiter without a deadline, which must miss no change. If they
+    /// differ by now, the waiter is woken at once.
+    pub seen: Option<Box<Watermarks>>,
     /// The waiter to wake.
     pub waiter: Waiter,
 }

@@ -306,6 +306,7 @@ impl ConsumerSession {
     fn handle_request(&mut self, request: Request, context: &mut Context<Self>) {
         match request {
             Request::Fetch { stream_id, mut fetch, slot } => {
+                self.broker.metrics.fetch_partitions.inc_by(fetch.partitions.len() as u64);
                 fetch.bytes_max = self.broker.meter().limit_response_bytes(fetch.bytes_max);
                 let id = self.next_id();
                 self.pending_responses.insert(id, PendingResponse { slot, data: FetchData::default() });
@@ -389,7 +390,7 @@ impl ConsumerSession {
                 let waiter = Waiter::new(addresses.wake_target.clone(), token);
                 // Without a replica the dropped waiter wakes its session by itself.
                 if let Some(handle) = self.broker.partitions.find(partition) {
-                    let park = ParkRequest { wake_at, epoch, waiter };
+                    let park = ParkRequest { wake_at, epoch, seen: None, waiter };
                     match self.broker.env.injected_delay() {
                         None => handle.park(park),
                         Some(delay) => self.broker.env.spawn_local(async move {

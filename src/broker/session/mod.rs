@@ -5,7 +5,8 @@
 //! Entry points: [`Session`] is the handle of a connection's actor, for fetches and subscriptions. Produce, offsets and
 //! requests about the cluster go through [`Broker`](crate::Broker), which all sessions of a node share. The
 //! rules are in `machine` (with `long_poll` for long polls and `subscription` for push); the actor only feeds it inputs
-//! and carries out its effects, such as reads (`read`, and `filtered` for requests with a filter).
+//! and carries out its effects, such as reads (`read`, and `filtered` for requests with a filter). A
+//! [`PartitionWatch`] tells a gateway which partitions are worth a fetch.
 //!
 //! **Invariants**
 //! - Nothing here polls for changes: a session acts on a request, a wake-up, a deadline or a finished read.
@@ -25,5 +26,7 @@ mod subscription;
 #[cfg(test)]
 mod tests;
 mod view;
+mod watch;
 
 pub use actor::{FetchResponse, PushedDelivery, Session};
+pub use watch::{PartitionWatch, WatchChanges, Watermarks};

@@ -17,7 +17,7 @@ use highwater_broker::{
         OFFSETS_TOPIC, OFFSETS_TOPIC_ID, ShareSession,
         classic::{GroupError, MemberIdentity},
     },
-    runtime::Env,
+    runtime::{Env, Phase},
     security::auth::{Caller, Resource},
     session::Session,
 };
@@ -50,6 +50,8 @@ pub(super) struct Client {
     pub(super) sequences: Rc<RefCell<SequenceTracker>>,
     /// Absent while a fetch uses it.
     pub(super) fetch_session: Rc<Cell<Option<FetchSession>>>,
+    /// Whether a fetch has checked the session's watched partitions with the rights of this login.
+    pub(super) has_watched: Cell<bool>,
     pub(super) fetch_pace: RefCell<ResponsePace>,
     pub(super) redirector: Redirector,
     pub(super) follower_redirects: FollowerRedirects,
@@ -86,6 +88,7 @@ impl Client {
             share_sessions: Rc::default(),
             sequences: Rc::default(),
             fetch_session: Rc::default(),
+            has_watched: Cell::new(false),
             redirector: Redirector::default(),
             follower_redirects: FollowerRedirects::default(),
             listener_index,
@@ -110,6 +113,11 @@ impl Client {
         }
         let waited = Box::pin(tokio::time::timeout(METADATA_WAIT_TIMEOUT, self.broker.wait_for_metadata())).await;
         waited.map_err(|_| "timed out waiting for cluster metadata".into())
+    }
+
+    /// Waits until the node closes its connections.
+    pub(super) async fn wait_until_closing(&self) {
+        self.gateway.0.phases.wait_for(Phase::Closing).await;
     }
 
     /// Returns the time for which the client should pause after a request, because it has exceeded a quota.

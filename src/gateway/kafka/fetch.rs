@@ -1,9 +1,11 @@
-//! Fetch: a long poll over all partitions. Records are sent as slices of the log, so their framing is encoded by hand.
+//! Fetch: a long poll over the partitions of a request, or those of a session that have news. Records are sent as slices
+//! of the log, so their framing is encoded by hand.
 
 mod aborted;
 pub(super) mod encode;
 pub(super) mod follower;
 mod offsets_topic;
+mod position;
 pub(super) mod session;
 
 use super::{
@@ -12,7 +14,7 @@ use super::{
     handler::{CloseReason, EncodedResponse, PendingResponse, RawRequest, RequestHandler},
     metering,
     offset_for_leader_epoch::end_of_epoch,
-    wire::{FetchRequest, fetch_request::FetchPartition},
+    wire::{FetchRequest, StrBytes, Uuid, fetch_request::FetchPartition},
 };
 use crate::pace::PollLoop;
 use bytes::Bytes;
@@ -65,9 +67,8 @@ async fn handle_fetch(
     mut request: FetchRequest,
 ) -> Result<Option<EncodedResponse>, CloseReason> {
     let received = clock::now();
-    let new_id = || i32::try_from(client.env.random_u64() >> 34).unwrap_or(0) + 1;
-    let (mut session, requested) = match FetchSession::resume(client.fetch_session.take(), &mut request, new_id) {
-        Ok(resumed) => resumed,
+    let mut session = match FetchSession::resume(client, &request) {
+        Ok(session) => session,
         // The client starts again with a full fetch.
         Err(code) => {
             let chunks = encode::encode_response(correlation_id, version, 0, (code, 0), &mut [])?;
@@ -79,16 +80,21 @@ async fn handle_fetch(
     let unsigned = |n: i32| u32::try_from(n).unwrap_or(0);
     let paced_bytes = client.fetch_pace.borrow_mut().start_poll(PollLoop::Connection).max(unsigned(request.min_bytes));
     // A fetch without `min_bytes` returns at once, and so does one with a partition error.
-    let mut wait_ms_max = if request.min_bytes <= 0 { 0 } else { unsigned(request.max_wait_ms) };
+    let wait_ms = if request.min_bytes <= 0 { 0 } else { unsigned(request.max_wait_ms) };
+    let listed = std::mem::take(&mut request.topics);
+    let (requested, mut wait_ms_max) = match &mut session {
+        Some(session) => {
+            drop(listed);
+            session.select(client, (version, &request), wait_ms).await?
+        }
+        None => (listed.into_iter().map(|topic| (topic.topic, topic.topic_id, topic.partitions)).collect(), wait_ms),
+    };
+
     let mut topics = Vec::new();
     let mut to_fetch = Vec::new();
     let mut offsets_partitions = OffsetsPartitions::default();
     for (name, topic_id, requested) in requested {
-        let id = match version {
-            ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Read, &name),
-            TOPIC_ID_MIN_VERSION.. => client.topic_by_id(Operation::Read, topic_id),
-        };
-        let id = id.map_err(|error| error.0);
+        let id = find_topic(client, version, &name, topic_id);
         let is_offsets_topic = id.is_err() && client.is_offsets_topic(&name, topic_id);
 
         let mut partitions = Vec::new();
@@ -130,7 +136,9 @@ async fn handle_fetch(
         wait_ms_max = if is_done { 0 } else { wait_ms_max.min(MIXED_WAIT_MS_MAX) };
     }
 
-    let (mut results, permit, throttle_ms) = match to_fetch.is_empty() {
+    // A session's fetch that has waited without news still goes to the broker, which counts it.
+    let has_no_news = session.is_some() && topics.is_empty() && wait_ms_max == 0;
+    let (mut results, permit, throttle_ms) = match to_fetch.is_empty() && !has_no_news {
         true => {
             let delay_ms = if topics.is_empty() && session.is_none() { 0 } else { wait_ms_max.min(BACKOFF_MS.into()) };
             tokio::time::sleep(Duration::from_millis(delay_ms.into())).await;
@@ -174,6 +182,15 @@ async fn handle_fetch(
         permit
     });
     Ok(Some(EncodedResponse { chunks, permit }))
+}
+
+/// Finds a topic that the client may read, by the name or the id that the request's version has.
+fn find_topic(client: &Client, version: i16, name: &StrBytes, id: Uuid) -> Result<TopicId, ErrorCode> {
+    let found = match version {
+        ..TOPIC_ID_MIN_VERSION => client.topic_by_name(Operation::Read, name),
+        TOPIC_ID_MIN_VERSION.. => client.topic_by_id(Operation::Read, id),
+    };
+    found.map_err(|error| error.0)
 }
 
 /// The reason why no records are read for a partition of a fetch.

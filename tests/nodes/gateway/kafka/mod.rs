@@ -9,6 +9,7 @@ mod compaction;
 mod configs;
 mod consumer_protocol;
 mod fetch;
+mod fetch_sessions;
 mod fixture;
 mod group_client;
 mod groups;

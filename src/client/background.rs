@@ -68,7 +68,7 @@ impl BackgroundHost {
         create: impl FnOnce() -> Result<QuicDialer, ConnectError>,
     ) -> Result<Arc<dyn Dialer>, ConnectError> {
         let _context = self.thread.runtime.enter();
-        Ok(Arc::new(BackgroundDialer { dialer: create()?, runtime: self.thread.runtime.clone() }))
+        Ok(Arc::new(BackgroundDialer { dialer: Arc::new(create()?), runtime: self.thread.runtime.clone() }))
     }
 }
 
@@ -95,7 +95,7 @@ impl Host for BackgroundHost {
 }
 
 struct BackgroundDialer {
-    dialer: QuicDialer,
+    dialer: Arc<dyn Dialer>,
     runtime: Handle,
 }
 
@@ -116,5 +116,9 @@ impl Dialer for BackgroundDialer {
 
     fn told(&self) -> BoxFuture<'static, ()> {
         self.dialer.told()
+    }
+
+    fn for_bulk_reads(&self) -> Option<Arc<dyn Dialer>> {
+        Some(Arc::new(Self { dialer: self.dialer.for_bulk_reads()?, runtime: self.runtime.clone() }))
     }
 }

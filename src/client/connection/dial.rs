@@ -31,6 +31,12 @@ pub trait Dialer: Send + Sync + 'static {
     fn told(&self) -> BoxFuture<'static, ()> {
         Box::pin(std::future::ready(()))
     }
+
+    /// Returns the dialer of additional connections for fetches at high rates, if another transport is faster at those.
+    #[doc(hidden)]
+    fn for_bulk_reads(&self) -> Option<Arc<dyn Dialer>> {
+        None
+    }
 }
 
 /// Dials addresses in order and returns the first connection, or all errors. An address that does not respond delays

@@ -1,6 +1,7 @@
 //! Connections to the nodes: dialling, logins, the pool, and the metadata that says which node to ask.
 
 pub(crate) mod bootstrap;
+mod bulk;
 pub(crate) mod cluster;
 pub(crate) mod deadline;
 pub(crate) mod dial;

@@ -1,4 +1,5 @@
-//! Connections of a client, one per node, which are re-established with backoff when they break.
+//! Connections of a client, one per node, which are re-established with backoff when they break. Fetches may use a
+//! [second one](super::bulk).
 //!
 //! A pipeline is a stream on which produce requests follow each other without waiting for their responses.
 //!
@@ -12,6 +13,7 @@
 //! - a connection on which anything broke is never used again.
 
 use super::{
+    bulk::BulkConnections,
     deadline::{Deadline, Expired, FixedTimeouts, Link, Liveness, SLOW_LINK_ALLOWANCE, long_poll_time},
     dial::Dialer,
     events::Connectivity,
@@ -68,18 +70,19 @@ const CONSECUTIVE_TIMEOUTS_MAX: u32 = 2;
 
 /// Connections to all nodes.
 pub(crate) struct ConnectionPool {
-    dialer: Arc<dyn Dialer>,
+    pub(super) dialer: Arc<dyn Dialer>,
     pub(super) host: Arc<dyn Host>,
     client_name: String,
-    authentication: Option<Authentication>,
+    authentication: Option<Arc<Authentication>>,
     /// The rejections of the password, by address; `None` if the client has no password.
     password_rejections: Option<Mutex<BTreeMap<String, DialFailure>>>,
     pub(crate) link: Arc<Link>,
-    counters: Arc<Counters>,
+    pub(super) counters: Arc<Counters>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
+    pub(super) bulk: Arc<BulkConnections>,
     /// Id of the cluster, set by the first node that reports one in its handshake.
     cluster_id: OnceLock<u64>,
-    closed: watch::Sender<bool>,
+    pub(super) closed: watch::Sender<bool>,
     pub(crate) connectivity: Arc<Connectivity>,
 }
 
@@ -114,6 +117,7 @@ impl ConnectionPool {
             link: Arc::new(Link::new(timeouts)),
             counters,
             peers: Mutex::default(),
+            bulk: Arc::default(),
             cluster_id: OnceLock::new(),
             closed: watch::Sender::new(false),
             connectivity: Arc::default(),
@@ -124,7 +128,23 @@ impl ConnectionPool {
     pub(crate) fn with_credentials(self, credentials: Option<Credentials>) -> Self {
         let password_rejections =
             matches!(credentials, Some(Credentials(Source::Password { .. }))).then(Mutex::default);
-        Self { authentication: credentials.map(Authentication::new), password_rejections, ..self }
+        Self { authentication: credentials.map(Authentication::new).map(Arc::new), password_rejections, ..self }
+    }
+
+    /// Returns a pool for the same cluster and login, whose connections appear in neither the client's counters nor its
+    /// events.
+    pub(super) fn detached(&self, dialer: Arc<dyn Dialer>) -> Self {
+        Self {
+            authentication: self.authentication.clone(),
+            link: self.link.clone(),
+            cluster_id: self.cluster_id.clone(),
+            ..Self::new(dialer, self.host.clone(), self.client_name.clone(), self.link.fixed, Arc::default())
+        }
+    }
+
+    /// Returns a node's address, which is empty if it is unknown.
+    pub(super) fn address_of(&self, node: NodeId) -> String {
+        self.peers.lock().get(&node).map(|peer| peer.address.lock().clone()).unwrap_or_default()
     }
 
     /// Returns the id of the cluster, once a node has reported it.
@@ -277,7 +297,7 @@ impl ConnectionPool {
         self.peers.lock().entry(node).or_insert_with(new_peer).clone()
     }
 
-    async fn dial(&self, node: Option<NodeId>, address: &str) -> Result<Arc<NodeConnection>, RequestError> {
+    pub(super) async fn dial(&self, node: Option<NodeId>, address: &str) -> Result<Arc<NodeConnection>, RequestError> {
         if self.is_closed() {
             return Err(RequestError::Closed);
         }
@@ -441,7 +461,7 @@ impl NodeConnection {
     }
 
     /// Closes the connection because the client is closed.
-    fn close(&self) {
+    pub(super) fn close(&self) {
         self.closed_by_client.store(true, Relaxed);
         self.broken.store(true, Relaxed);
         self.liveness.connection.close("client closed");

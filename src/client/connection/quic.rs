@@ -1,4 +1,5 @@
-//! Connections from a client to nodes over QUIC, the default transport, and over TCP where UDP is blocked.
+//! Connections from a client to nodes over QUIC, the default transport, and over TCP for bulk reads and where UDP
+//! is blocked.
 
 use super::dial::{Dialer, dial_first_reachable};
 use crate::error::ConnectError;
@@ -29,7 +30,8 @@ const FALLBACK_DELAY: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Transport {
-    /// QUIC, or TCP if a node does not respond to UDP.
+    /// QUIC, or TCP if a node does not respond to UDP. While consumers poll a node at 100 MB/s or more, their fetches
+    /// use an additional TCP connection if one can be established.
     Auto,
     /// QUIC only.
     Quic,
@@ -253,6 +255,14 @@ impl Dialer for QuicDialer {
             }
         })
     }
+
+    fn for_bulk_reads(&self) -> Option<Arc<dyn Dialer>> {
+        if self.endpoints.transport != Transport::Auto || self.endpoints.has_fallen_back.load(Relaxed) {
+            return None;
+        }
+        let dialer = Self { endpoints: self.endpoints.clone(), server_name: self.server_name.clone() };
+        Some(Arc::new(dialer.transport(Transport::Tcp)))
+    }
 }
 
 #[cfg(test)]
@@ -260,6 +270,20 @@ mod tests {
     use super::*;
     use highwater_protocol::tls::{self, Authority, ClientCertificates};
     use std::net::UdpSocket;
+
+    #[tokio::test]
+    async fn dialer_offers_bulk_reads_only_if_its_transport_is_automatic_and_on_quic() {
+        let ca = Authority::create("test", 1, highwater_raft::env::Env::real().now_ms()).unwrap();
+        let tls = tls::client_config(&ca.roots().unwrap(), None).unwrap();
+
+        for transport in [Transport::Auto, Transport::Quic, Transport::Tcp] {
+            let dialer = QuicDialer::new(tls.clone()).unwrap().transport(transport);
+            assert_eq!(dialer.for_bulk_reads().is_some(), transport == Transport::Auto);
+
+            dialer.endpoints.has_fallen_back.store(true, Relaxed);
+            assert!(dialer.for_bulk_reads().is_none());
+        }
+    }
 
     /// UDP does not report that an address has no listener, and `localhost` may resolve to `::1` first.
     #[tokio::test]

@@ -370,7 +370,7 @@ impl Fetcher {
         let (abort, registration) = AbortHandle::new_pair();
         let request = async move {
             let timeout = wait + RESPONSE_TIMEOUT_MARGIN;
-            let mut call = std::pin::pin!(inner.cluster.call(node, fetch, timeout));
+            let mut call = std::pin::pin!(inner.cluster.pool.fetch(node, fetch, timeout));
             loop {
                 match tokio::time::timeout(timeout, &mut call).await {
                     Ok(response) => return response,

@@ -1,5 +1,6 @@
 //! Tests of the client against an in-memory cluster, in virtual time.
 
+mod bulk;
 mod closing;
 mod consumer;
 mod credit;

@@ -126,7 +126,7 @@ def lints(options: Options) -> list[Part]:
         f"cd tests; ../{VENV}/bin/ruff format --diff runner storage",
         f"cd tests; ../{VENV}/bin/mypy",
         "shellcheck .ci/* config/release/{build,debian/{postinst,prerm,postrm}}"
-        " tests/{release/*,macos,compare/run,model/inject}",
+        " tests/{release/*,macos,compare/{run,cost},model/inject}",
         "gofmt -d tests/compare/load tests/interop/{{archive,mirror,tools}/go,rocketmq/go-grpc} | diff /dev/null -",
         "go vet -C tests/compare/load ./...",
     )

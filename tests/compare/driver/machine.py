@@ -67,6 +67,23 @@ def resident_megabytes(pid: int) -> float:
     return 0
 
 
+def cpu_seconds(pid: int) -> float:
+    """Returns the CPU time of a process, including that of its former threads."""
+    # The id that `clock_getcpuclockid` returns.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def thread_cpu_seconds(pid: int) -> dict[tuple[str, int], float]:
+    """Returns the CPU time of each thread, by its name and id."""
+    threads = {}
+    for task in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(OSError):
+            start, _, rest = (task / "stat").read_text().rpartition(") ")
+            user, system = rest.split()[11:13]
+            threads[start.partition("(")[2], int(task.name)] = (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+    return threads
+
+
 def exposed_listeners(pids: list[int]) -> list[str]:
     """Returns the addresses other than loopback on which the processes accept TCP connections."""
     files = set()

@@ -7,8 +7,8 @@ import math
 import os
 import signal
 import sys
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from compare.driver.brokers.base import SOURCES, Setup
 from compare.driver.commands import Failure, execute
 from compare.driver.plan import BASELINE, CASES, DISTANT, HIGHWATER, ON_LOOPBACK, SUBJECTS, Link
 from compare.driver.results import Results
-from compare.driver.rounds import Job, Run, one_line
+from compare.driver.rounds import STOP_SIGNALS, Job, Run, one_line
 from harness import ROOT, NotRun, require_programs
 
 FORMATS = {"table": report.as_text, "markdown": report.as_markdown, "json": report.as_json, "svg": chart.svg}
@@ -152,20 +152,28 @@ def read_results(path: Path) -> Results:
         raise Failure(f"{path} is not the JSON of a run: {error!r}") from None
 
 
-def main() -> int:
-    work, args = Path(os.environ.get("INTEROP_DIR", ROOT / "target/compare")).resolve(), parse_arguments(sys.argv[1:])
+def work_directory() -> Path:
+    work = Path(os.environ.get("INTEROP_DIR", ROOT / "target/compare")).resolve()
     work.mkdir(parents=True, exist_ok=True)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, signal.default_int_handler)
+    return work
 
+
+@contextmanager
+def locked(work: Path) -> Iterator[None]:
+    with (work / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Failure(f"another comparison is running in {work}; wait for it to end") from None
+        yield
+
+
+def main() -> int:
+    args, work = parse_arguments(sys.argv[1:]), work_directory()
     if args.saved:
         results, is_complete = read_results(args.saved), True
     else:
-        with (work / "lock").open("w") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise Failure(f"another comparison is running in {work}; wait for it to end") from None
+        with locked(work):
             build_load(work)
             if args.beside_tcp:
                 measure_beside_tcp(args, work)
@@ -180,10 +188,16 @@ def main() -> int:
     return 1 if results.failures else 0
 
 
-if __name__ == "__main__":
+def exit_with(command: Callable[[], int]) -> None:
+    for number in STOP_SIGNALS:
+        signal.signal(number, signal.default_int_handler)
     try:
-        sys.exit(main())
+        sys.exit(command())
     except (Failure, NotRun, AssertionError, OSError, ValueError) as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)
+
+
+if __name__ == "__main__":
+    exit_with(main)

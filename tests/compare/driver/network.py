@@ -23,6 +23,10 @@ STREAM_PORT = 5201
 
 @dataclass(frozen=True)
 class Host(cluster.Host):
+    @property
+    def namespace(self) -> Path | None:
+        return Path(self.prefix[-1].removeprefix("--net=")) if self.prefix else None
+
     def ip(self, *commands: str) -> None:
         for command in commands:
             execute(["ip", *command.split()], prefix=self.prefix)

@@ -15,6 +15,7 @@ from compare.driver.results import Results, Sample
 from harness import NotRun
 
 IDLE_SECONDS = 1
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 Job = tuple[Subject, Case]
 
@@ -23,17 +24,22 @@ def one_line(error: Exception) -> str:
     return " ".join(str(error).split())
 
 
+class Progress:
+    def __init__(self) -> None:
+        self.started = time.monotonic()
+
+    def __call__(self, message: str) -> None:
+        minutes, seconds = divmod(int(time.monotonic() - self.started), 60)
+        print(f"{minutes:2}:{seconds:02} {message}", file=sys.stderr, flush=True)
+
+
 class Run:
     def __init__(self, jobs: dict[Broker, list[Job]], results: Results) -> None:
         self.jobs, self.results = jobs, results
         self.brokers = list(jobs)
-        self.started = time.monotonic()
+        self.progress = Progress()
         # The client's options that were fastest in the first round.
         self.best_options: dict[Job, str] = {}
-
-    def progress(self, message: str) -> None:
-        minutes, seconds = divmod(int(time.monotonic() - self.started), 60)
-        print(f"{minutes:2}:{seconds:02} {message}", file=sys.stderr, flush=True)
 
     def run(self) -> None:
         for broker in list(self.brokers):
@@ -55,7 +61,7 @@ class Run:
                         self.take_turn(broker, f"round {number + 1} of {self.results.rounds}")
         finally:
             # A second signal must not interrupt the cleanup.
-            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT, signal.SIGTERM, signal.SIGHUP})
+            signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
             self.results.minutes = (time.monotonic() - measuring_since) / 60
             for broker in self.jobs:
                 broker.stop()

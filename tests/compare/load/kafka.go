@@ -53,6 +53,29 @@ func createKafka(servers []string) (topic, error) {
 	return &kafkaTopic{servers, client}, kerr.ErrorForCode(response.Topics[0].ErrorCode)
 }
 
+// fill keeps the same number of records in flight to each partition, which bounds the size of a batch.
+func fill(servers []string) error {
+	name = *fillTopic
+	client, err := newProducer(servers)
+	if err != nil {
+		return err
+	}
+
+	t := &kafkaTopic{servers, client}
+	failed := make(chan error)
+	for sender := range *inflight {
+		go func() {
+			for {
+				// The consumers of the open loop ignore keys below the number of partitions.
+				if err := t.send(sender % *partitions); err != nil {
+					failed <- err
+				}
+			}
+		}()
+	}
+	return <-failed
+}
+
 func newRecord(number int) *kgo.Record {
 	key := binary.BigEndian.AppendUint64(nil, uint64(number))
 	return &kgo.Record{Topic: name, Partition: int32(number % *partitions), Key: key, Value: value}

@@ -35,6 +35,7 @@ var (
 	linger     = flag.Duration("linger", 0, "Kafka: how long a batch waits for more records")
 	fsync      = flag.Bool("fsync", false, "Kafka: set flush.messages=1")
 	rate       = flag.Int("rate", 0, "Kafka: records per second to a consumer group, instead of the closed loop")
+	fillTopic  = flag.String("fill", "", "Kafka: only write to this existing topic, until the process is killed")
 
 	isSwitch      = flag.Bool("switch", false, "forward packets between the IP addresses of -servers instead of the load")
 	delay         = flag.Duration("delay", 0, "switch: round trip between two hosts")
@@ -85,6 +86,8 @@ func main() {
 		err = serveStream(*serverList)
 	case *receiveStream:
 		err = measureStream(*serverList)
+	case *fillTopic != "":
+		err = fill(strings.Split(*serverList, ","))
 	case *node >= 0:
 		err = serveMinimal(strings.Split(*serverList, ","), *node)
 	default:

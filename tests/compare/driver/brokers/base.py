@@ -14,7 +14,7 @@ from typing import Any
 
 from compare.driver import machine
 from compare.driver.commands import Command, Failure, execute
-from compare.driver.network import LOOPBACK, NODES, Network
+from compare.driver.network import LOOPBACK, NODES, Host, Network
 from compare.driver.plan import READ_MEGABYTES, STEADY_RATE, Case, Kind, Subject
 from compare.driver.results import Sample
 from harness import free_ports, wait_until
@@ -84,16 +84,23 @@ class Broker(ABC):
         return self.addresses(0)
 
     def spawn(self, name: str, node: int, command: Command, env: dict[str, str] | None = None) -> None:
-        command = [*self.hosts[node].prefix, *command]
+        self.spawn_on(self.hosts[node], name, command, env)
+
+    def spawn_on(self, host: Host, name: str, command: Command, env: dict[str, str] | None) -> Path:
+        """Returns the log, which is also the key in `processes`."""
         log = self.home / f"{name}.log"
         with log.open("w") as output:
-            self.processes[log] = Process(command, env, cwd=self.data, stdout=output, stderr=output)
+            self.processes[log] = Process([*host.prefix, *command], env, cwd=self.data, stdout=output, stderr=output)
+        return log
+
+    def check_processes(self) -> None:
+        for log, process in self.processes.items():
+            if process.poll() is not None:
+                raise Failure(f"a process exited with code {process.returncode}; see {log}")
 
     def wait_until(self, what: str, condition: Callable[[], object]) -> None:
         def poll() -> object:
-            for log, process in self.processes.items():
-                if process.poll() is not None:
-                    raise Failure(f"a process exited with code {process.returncode}; see {log}")
+            self.check_processes()
             return condition()
 
         wait_until(f"{what}; see the logs in {self.home}", poll, TIMEOUT_SECONDS)
@@ -151,9 +158,11 @@ class Broker(ABC):
         """Returns the alternatives that are worth trying."""
         return [""]
 
+    def load_command(self, arguments: list[str]) -> Command:
+        return [self.setup.work / "load", f"-protocol={self.protocol}", f"-servers={','.join(self.servers)}", *arguments]
+
     def load(self, arguments: list[str]) -> str:
-        target = [f"-protocol={self.protocol}", f"-servers={','.join(self.servers)}"]
-        return execute([self.setup.work / "load", *target, *arguments], prefix=self.setup.network.client.prefix)
+        return execute(self.load_command(arguments), prefix=self.setup.network.client.prefix)
 
     def measure(self, subject: Subject, case: Case, seconds: int, options: str) -> Sample:
         arguments = [f"-partitions={case.partitions}", f"-inflight={case.inflight}", "-warm=500ms", f"-duration={seconds}s"]

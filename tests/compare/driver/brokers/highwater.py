@@ -2,7 +2,7 @@
 import hashlib
 from pathlib import Path
 
-from compare.driver.commands import Failure, execute
+from compare.driver.commands import Command, Failure, execute
 from compare.driver.network import NODES
 from compare.driver.plan import LISTENERS, MANY_PARTITIONS, OVER_TCP, READ_MEGABYTES, Case, Kind, Subject
 from compare.driver.results import Sample
@@ -14,10 +14,11 @@ from .kafka import linger_options
 # Offsets from the broker's first port. The Kafka listeners have none.
 NATIVE, PEER, CONTROL = 10, 20, 30
 CONFIG = """cluster = {{ name = "highwater", seeds = [{seeds}] }}
-node = {{ id = {id}, data_dir = "node{id}", peer_bind = "{peer}", control_bind = "{control}" }}
+node = {{ id = {id}, data_dir = "node{id}", peer_bind = "{peer}", control_bind = "{control}"{settings} }}
 listener = [
   {{ kind = "native", bind = "{native}", anonymous = true }},
   {{ kind = "kafka", bind = "{kafka}", anonymous = true }},
+  {listeners}
 ]
 tls = {{ ca = "certs/ca.pem", certificate = "certs/node-{id}.pem", key = "certs/node-{id}.key" }}
 """
@@ -26,6 +27,8 @@ tls = {{ ca = "certs/ca.pem", certificate = "certs/node-{id}.pem", key = "certs/
 class Highwater(Broker):
     protocol = "kafka"
     is_paused_between_turns = False
+    # Further keys of `node`, each after a comma.
+    node_settings = ""
 
     def __init__(self, name: str, setup: Setup, binary: Path) -> None:
         super().__init__(name, setup)
@@ -38,11 +41,17 @@ class Highwater(Broker):
         digest = hashlib.sha256(self.binary.read_bytes()).hexdigest()
         return f"{execute([self.binary, '--version']).split()[1]}, binary {digest[:8]}"
 
+    def more_listeners(self, node: int) -> str:
+        return ""
+
     def config(self, node: int) -> str:
         peers, controls = self.addresses(PEER), self.addresses(CONTROL)
         seeds = ", ".join(f'{{ id = {it + 1}, peer = "{peers[it]}", control = "{controls[it]}" }}' for it in NODES)
         native = self.addresses(NATIVE)[node]
-        return CONFIG.format(seeds=seeds, id=node + 1, peer=peers[node], control=controls[node], native=native, kafka=self.servers[node])
+        return CONFIG.format(
+            seeds=seeds, id=node + 1, peer=peers[node], control=controls[node], settings=self.node_settings,
+            native=native, kafka=self.servers[node], listeners=self.more_listeners(node),
+        )
 
     def launch(self) -> None:
         execute([self.binary, "cert", "ca", "--out", "certs"], self.env, self.data)
@@ -54,9 +63,12 @@ class Highwater(Broker):
             self.spawn(f"node{node}", node, [self.binary, "serve", "--config", self.write(f"node{node}.toml", self.config(node) + purging)], self.env)
         self.wait_until_success("a healthy cluster", lambda: self.run_client("cluster status"))
 
-    def run_client(self, arguments: str, url_options: str = "", seconds: int = 0) -> str:
+    def client_command(self, client: Path, arguments: str, url_options: str = "") -> Command:
         url = f"highwater://{','.join(self.addresses(NATIVE))}?ca=certs/ca.pem{url_options}"
-        command = [str(self.binary), "--cluster", url, "-o", "json", *arguments.split()]
+        return [client, "--cluster", url, "-o", "json", *arguments.split()]
+
+    def run_client(self, arguments: str, url_options: str = "", seconds: int = 0) -> str:
+        command = self.client_command(self.binary, arguments, url_options)
         return execute(command, self.env, self.data, seconds + TIMEOUT_SECONDS, self.setup.network.client.prefix)
 
     def client_options(self, subject: Subject, case: Case) -> list[str]:

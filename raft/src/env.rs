@@ -4,6 +4,7 @@
 //! environment comes from an [`Env`]. In simulation every task belongs to a node's [`TaskSet`]: any task that it
 //! spawns, through any library, joins the same set, so that a crash drops every task of the node.
 
+mod endpoint_group;
 mod log_limiter;
 mod nested;
 mod poll_counts;
@@ -13,6 +14,9 @@ pub mod supervisor;
 mod task_group;
 mod udp;
 
+pub(crate) use endpoint_group::ENDPOINTS_MAX;
+#[doc(hidden)]
+pub use endpoint_group::PlacedEndpoint;
 pub(crate) use log_limiter::LogLimiter;
 #[doc(hidden)]
 pub use nested::with_nested_local_sets;
@@ -63,6 +67,7 @@ enum EnvKind {
         skew_ms: std::sync::atomic::AtomicI64,
         injects_delays: AtomicBool,
         datagrams: std::sync::OnceLock<Arc<dyn Datagrams>>,
+        runtimes: std::sync::atomic::AtomicUsize,
         tasks: TaskSet,
     },
 }
@@ -86,6 +91,7 @@ impl Env {
             skew_ms: Default::default(),
             injects_delays: Default::default(),
             datagrams: Default::default(),
+            runtimes: Default::default(),
             tasks,
         };
         Self(Arc::new(kind), FailureSender::default())

@@ -101,17 +101,25 @@ impl Env {
         server: Option<ServerConfig>,
         socket: Socket,
     ) -> io::Result<Endpoint> {
-        let runtime = Arc::new(EnvRuntime(self.clone()));
+        self.seed_endpoint(&mut config);
+        let runtime = self.quic_runtime();
+        match socket {
+            Socket::Real(socket) => Endpoint::new(config, server, socket, runtime),
+            Socket::Simulated(socket) => Endpoint::new_with_abstract_socket(config, server, socket, runtime),
+        }
+    }
+
+    pub(super) fn quic_runtime(&self) -> Arc<dyn quinn::Runtime> {
+        Arc::new(EnvRuntime(self.clone()))
+    }
+
+    /// Simulation: derives an endpoint's random numbers and connection ids from the seed.
+    pub(super) fn seed_endpoint(&self, config: &mut EndpointConfig) {
         if self.is_simulated() {
             let mut seed = [0; 32];
             seed.chunks_mut(16).for_each(|half| half.copy_from_slice(&self.random_bytes()));
             let env = self.clone();
             config.rng_seed(Some(seed)).cid_generator(move || Box::new(RandomConnectionIdGenerator(env.clone())));
-        }
-
-        match socket {
-            Socket::Real(socket) => Endpoint::new(config, server, socket, runtime),
-            Socket::Simulated(socket) => Endpoint::new_with_abstract_socket(config, server, socket, runtime),
         }
     }
 

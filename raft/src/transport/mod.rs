@@ -80,7 +80,7 @@ pub trait Network: Send + Sync + 'static {
     fn set_cluster_id(&self, _id: [u8; 16]) {}
 }
 
-/// The path to a peer, as the connection of the data lane has seen it since it was established.
+/// The path to a peer, as the connections of the data lane have seen it since they were established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Path {

@@ -161,6 +161,49 @@ fn quic_transport_behaves_deterministically_over_simulated_lossy_link() {
     assert_eq!((fingerprint, counts), (fingerprint_again, counts_again));
 }
 
+/// Sends 40 keys' messages from a node with four runtimes to one with eleven, and returns the wire's fingerprint.
+async fn run_several_connections_over_lossy_link(identities: &[NodeIdentity; 2]) -> u64 {
+    const KEYS: u32 = 40;
+    let wire = Wire::new(7, LOSSY_LINK);
+    let mut nodes = Vec::new();
+    for (identity, runtimes) in identities.iter().zip([4, 11]) {
+        let node = identity.node.0;
+        let ip = host(node);
+        let tasks = TaskSet::default();
+        let env = Env::simulated(node.into(), 1_767_225_600_000, tasks.clone());
+        env.take_sockets_from(wire.join(ip));
+        env.simulate_runtimes(runtimes);
+        let options = Options::new(identity.clone(), BootId(1), (ip, 7421).into(), (ip, 7422).into());
+        let network = tasks.tag(QuicNetwork::start_on(options, env.clone(), env.simulated_runtimes())).await.unwrap();
+        let inbox = Arc::new(RecordingInbox::default());
+        network.set_inbox(inbox.clone());
+        network.set_peers(vec![peer(3 - node, host(3 - node))]);
+        nodes.push(TestNode { tasks, network, inbox });
+    }
+
+    // The first messages are queued before the further connections exist.
+    for number in 0..10 * KEYS {
+        while nodes[0].network.send(NodeId(2), Lane::Data, (number % KEYS).into(), message(number)).is_err() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+    let received = || nodes[1].inbox.received.lock().get(&Lane::Data).cloned().unwrap_or_default();
+    wait_until(|| received().len() == 10 * KEYS as usize).await;
+
+    for key in 0..KEYS {
+        assert!(received().into_iter().filter(|number| number % KEYS == key).is_sorted(), "key {key}");
+    }
+    nodes.iter().for_each(|node| node.tasks.crash());
+    wire.fingerprint()
+}
+
+#[test]
+fn several_data_connections_keep_order_per_key_and_are_deterministic_over_lossy_link() {
+    let identities = identities();
+    let run = || simulate(run_several_connections_over_lossy_link(&identities));
+    assert_eq!(run(), run());
+}
+
 #[test]
 fn simulated_udp_network_delivers_nothing_over_blocked_link_or_from_disconnected_host() {
     let identities = identities();

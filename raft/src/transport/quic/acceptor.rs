@@ -8,16 +8,15 @@ use super::{
     hello::{self, CloseReason, Hello, HelloResponse, VERSION, describe_error, lane_from_number},
     link::{LaneLink, PeerLink},
     outbox::Framer,
-    runtimes::Runtimes,
 };
 use crate::{
     NodeId,
-    env::{LogLimiter, is_stray_packet},
+    env::{LogLimiter, PlacedEndpoint, is_stray_packet},
     transport::{Lane, Peer, tls::node_in_certificate},
 };
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use highwater_util::Bug;
-use quinn::{Connection, ConnectionError, Endpoint, Incoming, RecvStream, rustls::pki_types::CertificateDer};
+use quinn::{Connection, ConnectionError, Incoming, RecvStream, rustls::pki_types::CertificateDer};
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::time::timeout;
 
@@ -29,13 +28,13 @@ const YIELD_AFTER_BYTES: usize = 256 << 10;
 /// Number of concurrent handshakes at which new peers must first validate their address (QUIC Retry), which costs this
 /// node no state.
 const ADDRESS_VALIDATION_THRESHOLD: usize = 16;
-/// Maximum number of concurrent handshakes: a cluster's nodes need a few each.
+/// Maximum number of concurrent handshakes of an endpoint: a cluster's nodes need a few each.
 const HANDSHAKES_MAX: usize = 256;
 
 /// Accepts connections until the endpoint is closed.
-pub(super) async fn run(shared: Arc<NetworkState>, endpoint: Endpoint, is_control: bool, runtimes: &Runtimes) {
+pub(super) async fn run(shared: Arc<NetworkState>, endpoint: PlacedEndpoint, is_control: bool) {
     let handshakes = Arc::new(());
-    while let Some(incoming) = endpoint.accept().await {
+    while let Some(incoming) = endpoint.quic.accept().await {
         let count = Arc::strong_count(&handshakes) - 1;
         if count >= HANDSHAKES_MAX {
             shared.rejections.record(incoming.remote_address(), "too many concurrent handshakes");
@@ -44,9 +43,8 @@ pub(super) async fn run(shared: Arc<NetworkState>, endpoint: Endpoint, is_contro
             // This fails only when `may_retry` is false.
             let _ = incoming.retry();
         } else {
-            let remote = incoming.remote_address();
             let connection = serve_connection(shared.clone(), incoming, is_control, handshakes.clone());
-            runtimes.for_inbound(remote, || shared.env.spawn(connection));
+            endpoint.enter(|| shared.env.spawn(connection));
         }
     }
 }
@@ -93,9 +91,10 @@ pub(super) async fn serve_connection(
     match inbound {
         Ok(inbound) => inbound.read_streams(&shared).await,
         Err(close) => {
-            // A link that is being stopped does not count as a rejection, nor does a peer that left before its HELLO.
+            // A link that is being stopped does not count as a rejection, nor does a connection that comes too late to
+            // join its lane, or a peer that left before its HELLO.
             let has_left = connection.close_reason().is_some_and(|error| is_abandoned_handshake(&error));
-            if close != CloseReason::Shutdown && !has_left {
+            if !matches!(close, CloseReason::Shutdown | CloseReason::LaneLost) && !has_left {
                 shared.rejections.record(remote, &close);
             }
             close.close_connection(&connection);
@@ -184,7 +183,15 @@ async fn accept_hello(
 
     link.close_stale_connections(request.boot);
     let lane_link = link.lane(lane);
-    let generation = lane_link.on_inbound_established(connection, request.boot, shared.inbox());
+    let generation = match request.joins {
+        None => lane_link.on_inbound_established(connection, request.boot, shared.inbox()),
+        Some(generation) => {
+            lane_link
+                .join_inbound(connection, generation, request.boot)
+                .inspect_err(|_| shared.remove_unconfigured_peer_link(&link))?;
+            generation
+        }
+    };
     if !lane_link.has_outbound() {
         lane_link.redial.notify_one();
     }
@@ -195,8 +202,14 @@ async fn accept_hello(
         return Err(CloseReason::Shutdown);
     }
 
-    let welcome =
-        HelloResponse { version: VERSION, cluster_id: shared.cluster_id(), node: ours.node, boot: shared.options.boot };
+    let joinable = (lane == Lane::Data && shared.placement.connections() > 1).then_some(generation);
+    let welcome = HelloResponse {
+        version: VERSION,
+        cluster_id: shared.cluster_id(),
+        node: ours.node,
+        boot: shared.options.boot,
+        joinable,
+    };
     if let Err(close) = hello::write(&mut response_stream, &welcome).await {
         inbound.unregister(shared);
         return Err(close);

@@ -3,21 +3,24 @@
 //! A lane is one of the three connections to a peer (control, data, bulk); the link holds all three, each with an
 //! outbox of queued messages. HELLO is the first message on a connection, in which this node identifies itself.
 
+mod further;
+
 use super::{
     NetworkState,
     config::QuicProfile,
     hello::{self, CloseReason, Hello, HelloResponse, VERSION, describe_error, lane_number},
     link::{LaneLink, PeerLink},
+    writer,
 };
-use crate::clock;
 use crate::transport::{Lane, tls::dns_name};
+use crate::{clock, env::PlacedEndpoint};
 use futures_util::{
-    future::{join_all, select_ok},
+    future::select_ok,
     stream::{FuturesUnordered, StreamExt as _},
 };
 use highwater_quic::ping;
 use highwater_util::Backoff;
-use quinn::{Connection, Endpoint, VarInt};
+use quinn::{Connection, RecvStream, SendStream};
 use std::{
     net::{IpAddr, SocketAddr},
     pin::pin,
@@ -27,7 +30,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
 const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 /// Time without an acknowledgement of any packet, pings included, after which a lane is dialled again.
@@ -43,16 +49,26 @@ const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(100);
 /// retransmissions, and a peer with an empty disk listens only briefly for its cluster.
 const CONTROL_HANDSHAKE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Dials the peer, sends HELLO and writes messages; reconnects until the link is stopped.
+/// Dials the peer, sends HELLO and writes messages; reconnects until the link is stopped. Runs on the runtime of the
+/// endpoint `home`.
 pub(super) async fn run(
     shared: Arc<NetworkState>,
-    endpoint: Endpoint,
+    (endpoints, home): (Arc<[PlacedEndpoint]>, usize),
     profile: Arc<QuicProfile>,
     link: Arc<PeerLink>,
     lane: Lane,
 ) {
     let mut stopped = link.stopped();
-    let dialler = Dialler { shared, endpoint, profile, link, lane, failed_attempts: AtomicUsize::new(0) };
+    let dialler = Dialler {
+        shared,
+        endpoints,
+        home,
+        profile,
+        link,
+        lane,
+        failed_attempts: AtomicUsize::new(0),
+        further_writers: watch::Sender::new(()),
+    };
     tokio::select! {
         biased;
         _ = stopped.wait_for(|stopped| *stopped) => {}
@@ -64,12 +80,16 @@ pub(super) async fn run(
 
 struct Dialler {
     shared: Arc<NetworkState>,
-    endpoint: Endpoint,
+    endpoints: Arc<[PlacedEndpoint]>,
+    /// The endpoint of the lane's first connection.
+    home: usize,
     profile: Arc<QuicProfile>,
     link: Arc<PeerLink>,
     lane: Lane,
     /// Number of failed connection attempts. After each, the next address of the peer's host name is dialled first.
     failed_attempts: AtomicUsize,
+    /// A channel of which each task that writes to a further connection holds a receiver.
+    further_writers: watch::Sender<()>,
 }
 
 impl Dialler {
@@ -84,6 +104,8 @@ impl Dialler {
             let started = clock::now();
             let close_reason = self.run_connection(&mut unanswered).await;
             self.lane().on_outbound_lost(self.shared.inbox());
+            // A writer of a closed connection would lose the messages for the next one.
+            self.further_writers.closed().await;
             let Some(reason) = close_reason else { continue };
 
             let node = self.link.node;
@@ -187,25 +209,33 @@ impl Dialler {
 
     async fn handshake_until_response(&self, remote: SocketAddr) -> Result<Connection, String> {
         if self.lane != Lane::Control {
-            return self.handshake(remote).await;
+            return self.handshake(remote, self.home).await;
         }
         let mut handshakes = FuturesUnordered::new();
         loop {
-            handshakes.push(self.handshake(remote));
+            handshakes.push(self.handshake(remote, self.home));
             if let Ok(Some(result)) = timeout(CONTROL_HANDSHAKE_INTERVAL, handshakes.next()).await {
                 return result;
             }
         }
     }
 
-    async fn handshake(&self, remote: SocketAddr) -> Result<Connection, String> {
+    async fn handshake(&self, remote: SocketAddr, endpoint: usize) -> Result<Connection, String> {
         let mut config = self
             .profile
             .client_config(&self.shared.credentials(), self.lane, remote)
             .map_err(|error| error.to_string())?;
-        self.shared.env.seed_connection_ids(&mut config);
+        if self.lane().outbox.placement().connections() > 1 {
+            // On a peer with as many runtimes, a Raft group's messages then arrive on the group's own.
+            self.shared.env.steer_connections(&mut config, endpoint);
+        } else {
+            self.shared.env.seed_connection_ids(&mut config);
+        }
+
         let name = dns_name(&self.shared.options.identity.cluster_name, self.link.node);
-        let connecting = self.endpoint.connect_with(config, remote, &name).map_err(|error| error.to_string())?;
+        let endpoint = &self.endpoints[endpoint];
+        let connecting =
+            endpoint.enter(|| endpoint.quic.connect_with(config, remote, &name)).map_err(|error| error.to_string())?;
         connecting.await.map_err(|error| describe_error(&error))
     }
 
@@ -215,7 +245,7 @@ impl Dialler {
             return Ok(vec![address]);
         }
 
-        let local = self.endpoint.local_addr().map_err(|error| error.to_string())?;
+        let local = self.endpoints[self.home].quic.local_addr().map_err(|error| error.to_string())?;
         let addresses = timeout(CONNECT_TIMEOUT, self.shared.env.look_up(address)).await;
         let addresses = addresses.map_err(|_| format!("timed out resolving {address}"))?;
         let addresses = addresses.map_err(|error| format!("failed to resolve {address}: {error}"))?;
@@ -228,18 +258,16 @@ impl Dialler {
         }
     }
 
-    /// Sends HELLO, then writes messages until the response to HELLO fails or all streams have failed. Returns the
-    /// reason for closing.
+    /// Sends HELLO, then writes messages until the response to HELLO, all streams or a further connection have failed.
+    /// Returns the reason for closing.
     async fn send_messages(&self, connection: &Connection) -> CloseReason {
-        let hello_failed = CloseReason::Protocol { reason: "HELLO exchange failed" };
-        let Ok((mut hello_stream, mut response_stream)) = connection.open_bi().await else { return hello_failed };
-        // On a narrow link, HELLO must not wait behind the messages that follow it.
-        let _ = hello_stream.set_priority(i32::MAX);
-        if let Err(close) = hello::write(&mut hello_stream, &self.build_hello()).await {
-            return close;
-        }
+        let (_hello_stream, mut response_stream) = match self.send_hello(connection, None).await {
+            Ok(streams) => streams,
+            Err(close) => return close,
+        };
         self.lane().on_hello_sent(connection);
 
+        let index = self.lane().outbox.placement().first_connection(self.link.node);
         let response = async {
             let response = hello::read::<HelloResponse>(&mut response_stream).await;
             match response.and_then(|response| self.check_response(response)) {
@@ -247,26 +275,41 @@ impl Dialler {
                     self.lane().set_last_error(None);
                     tracing::info!(node = %self.link.node, lane = %self.lane, boot = %response.boot, "connected to peer");
                     self.lane().on_outbound_established(response.boot, self.shared.inbox());
-                    std::future::pending().await
+                    self.run_further_connections(connection.remote_address(), index, &response).await
                 }
                 Err(close) => close,
             }
         };
 
-        let writers =
-            join_all((0..self.lane().outbox.stream_count()).map(|stream| self.write_stream(connection, stream)));
         tokio::select! {
             biased;
             close = self.shared.revoked(connection) => close,
             close = response => close,
-            () = ping::unanswered(connection, PING_TIMEOUT..=PING_TIMEOUT) => {
-                CloseReason::Unanswered { address: self.link.address(self.lane) }
-            }
-            _ = writers => CloseReason::Protocol { reason: "stream write failed" },
+            close = self.unanswered(connection) => close,
+            close = writer::run(&self.shared, self.lane(), connection, index) => close,
         }
     }
 
-    fn build_hello(&self) -> Hello {
+    async fn send_hello(
+        &self,
+        connection: &Connection,
+        joins: Option<u64>,
+    ) -> Result<(SendStream, RecvStream), CloseReason> {
+        let hello_failed = CloseReason::Protocol { reason: "HELLO exchange failed" };
+        let (mut hello_stream, response_stream) = connection.open_bi().await.map_err(|_| hello_failed)?;
+        // On a narrow link, HELLO must not wait behind the messages that follow it.
+        let _ = hello_stream.set_priority(i32::MAX);
+        hello::write(&mut hello_stream, &self.build_hello(joins)).await?;
+        Ok((hello_stream, response_stream))
+    }
+
+    /// Resolves when the peer no longer acknowledges the connection's pings.
+    async fn unanswered(&self, connection: &Connection) -> CloseReason {
+        ping::unanswered(connection, PING_TIMEOUT..=PING_TIMEOUT).await;
+        CloseReason::Unanswered { address: self.link.address(self.lane) }
+    }
+
+    fn build_hello(&self, joins: Option<u64>) -> Hello {
         let shared = &self.shared;
         Hello {
             version: VERSION,
@@ -282,6 +325,7 @@ impl Dialler {
             lineages: shared.lineages().clone(),
             is_address_unconfirmed: self.link.unlisted.load(Relaxed)
                 || shared.unconfirmed_peers.lock().contains(&self.link.node),
+            joins,
         }
     }
 
@@ -294,31 +338,6 @@ impl Dialler {
         }
         self.shared.check_cluster_id(response.cluster_id)?;
         Ok(response)
-    }
-
-    /// Opens one stream and writes the outbox's messages to it until a write fails.
-    async fn write_stream(&self, connection: &Connection, stream: usize) {
-        let outbox = &self.lane().outbox;
-        let Ok(mut sender) = connection.open_uni().await else { return };
-        let _ = sender.set_priority(outbox.is_urgent(stream).into());
-        let mut not_before = clock::now();
-        loop {
-            let mut batch = outbox.next_batch(stream).await;
-            if self.lane == Lane::Bulk && not_before > clock::now() {
-                sleep_until(not_before).await;
-            }
-
-            if sender.write_all_chunks(&mut batch.chunks).await.is_err() {
-                let _ = sender.reset(VarInt::from_u32(0));
-                return;
-            }
-            outbox.mark_written(batch.bytes);
-            if self.lane == Lane::Bulk {
-                let send_time =
-                    Duration::from_secs(1).mul_f64(batch.bytes as f64 / self.shared.options.bulk_rate as f64);
-                not_before = not_before.max(clock::now()) + send_time;
-            }
-        }
     }
 }
 

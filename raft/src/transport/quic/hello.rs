@@ -56,6 +56,9 @@ pub(super) struct Hello {
     /// Whether the dialler has the acceptor's address only from a config file or a HELLO, and not from its cluster.
     #[serde(rename = "u", default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_address_unconfirmed: bool,
+    /// For a further data connection: the [`HelloResponse::joinable`] of the first, which it joins.
+    #[serde(rename = "j", default, skip_serializing_if = "Option::is_none")]
+    pub(super) joins: Option<u64>,
 }
 
 /// The acceptor's response to a `Hello` that it admits.
@@ -69,6 +72,10 @@ pub(super) struct HelloResponse {
     pub(super) node: NodeId,
     #[serde(rename = "b")]
     pub(super) boot: BootId,
+    /// The generation of this data connection, if further ones may join it. Releases up to 0.1.3 and nodes with one
+    /// endpoint send none.
+    #[serde(rename = "j", default, skip_serializing_if = "Option::is_none")]
+    pub(super) joinable: Option<u64>,
 }
 
 pub(super) fn lane_number(lane: Lane) -> u8 {
@@ -131,6 +138,10 @@ pub(super) enum CloseReason {
          history: see \"Restoring from backups\" in docs/operations/troubleshooting.md"
     )]
     DivergedHistories { node: NodeId },
+    #[error("the lane has lost another of its connections")]
+    LaneLost,
+    #[error("a further data connection failed: {reason}")]
+    FurtherConnectionFailed { reason: String },
 }
 
 impl CloseReason {
@@ -151,6 +162,8 @@ impl CloseReason {
             CloseReason::DivergedCopy { .. } => 12,
             CloseReason::DivergedHistories { .. } => 13,
             CloseReason::Unanswered { .. } => 14,
+            CloseReason::LaneLost => 15,
+            CloseReason::FurtherConnectionFailed { .. } => 16,
         })
     }
 
@@ -243,10 +256,12 @@ mod tests {
             boots: Boots::new(),
             lineages: Lineages::default(),
             is_address_unconfirmed: false,
+            joins: None,
         };
 
         golden("peers/hello-v1.hex", &encode(&hello).unwrap());
-        golden("peers/welcome-v1.hex", &encode(&HelloResponse { version: VERSION, cluster_id, node, boot }).unwrap());
+        let response = HelloResponse { version: VERSION, cluster_id, node, boot, joinable: None };
+        golden("peers/welcome-v1.hex", &encode(&response).unwrap());
         assert_eq!((VERSION, Lane::ALL.map(lane_number)), (1, [0, 1, 2]));
         assert_eq!((0..=u8::MAX).filter_map(lane_from_number).collect::<Vec<_>>(), Lane::ALL);
     }

@@ -2,8 +2,9 @@
 //!
 //! Each node dials a control, a data and a bulk connection to each peer, and sends only on the
 //! connections that it dialled. These three are the lanes; a link holds the lanes to one peer. There are two UDP
-//! sockets: control has a thread of its own, so that a busy actor thread never silences the failure detector; data and
-//! bulk run on the caller's runtime, or on those given to [`QuicNetwork::start_on`].
+//! ports: control has a thread of its own, so that a busy actor thread never silences the failure detector; data and
+//! bulk run on the caller's runtime, or on those given to [`QuicNetwork::start_on`]. Between two nodes that both have
+//! several runtimes, further connections join the first data connection, and last exactly as long as it does.
 //!
 //! ```text
 //!  send ─▶ outbox (bytes bounded) ─▶ writer per stream: 1 control │ 3 data │ 1 bulk ─▶ QUIC ─▶ reader ─▶ inbox
@@ -28,11 +29,15 @@ mod hello;
 mod lineage;
 mod link;
 mod outbox;
-mod runtimes;
+mod placement;
+mod port;
 mod starts;
+mod writer;
 
 pub use config::Mtu;
 pub use lineage::Lineages;
+#[doc(hidden)]
+pub use placement::runtime_for_key;
 pub use starts::{BOOTS_MAX, Boots};
 
 #[doc(hidden)]
@@ -44,22 +49,20 @@ use super::{
 };
 use crate::{
     BootId, DirectoryId, NodeId, Payload,
-    env::{Env, Socket, supervisor::TaskResult},
+    env::{Env, Socket},
 };
 use arc_swap::ArcSwap;
 use config::QuicProfile;
-use futures_util::FutureExt as _;
 use hello::CloseReason;
 use link::PeerLink;
 use parking_lot::{Mutex, MutexGuard};
-use quinn::{Endpoint, ServerConfig, VarInt};
-use runtimes::Runtimes;
+use placement::Placement;
+use port::PortTask;
 use rustls::pki_types::CertificateDer;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
-    pin::pin,
     sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -219,6 +222,8 @@ pub struct QuicNetwork {
 
 struct NetworkState {
     options: Options,
+    /// The spread of the data lane.
+    placement: Placement,
     /// This node's TLS configs; the endpoints watch for replacements.
     credentials: watch::Sender<Credentials>,
     /// The check of connected peers, once the identity has been replaced.
@@ -251,8 +256,8 @@ impl QuicNetwork {
     }
 
     /// Like [`start`](Self::start), but spreads the data and bulk lanes over `runtimes`, which need I/O and time
-    /// drivers. The first receives from the socket, and the others run the connections, so the inbox is called from
-    /// several threads. This costs each incoming message a thread crossing, which pays only with cores to spare.
+    /// drivers. Each of the first eight gets a socket on the data port, and a data connection to each peer that has
+    /// several runtimes too. So the inbox is called from several threads at once, also for one peer and lane.
     pub async fn start_on(options: Options, env: Env, runtimes: Vec<Handle>) -> Result<Arc<QuicNetwork>, StartError> {
         let credentials = options.identity.credentials(&env)?;
 
@@ -280,6 +285,7 @@ impl QuicNetwork {
             lineages: Mutex::new(options.lineages.clone()),
             starts_changed: Notify::new(),
             options,
+            placement: Placement::new(runtimes.len()),
             credentials: watch::Sender::new(credentials),
             peer_check: watch::Sender::new(None),
             rejections: acceptor::RejectionLog::default(),
@@ -297,29 +303,27 @@ impl QuicNetwork {
 
         let stop = watch::Sender::new(false);
         let (running_guard, endpoints_closed) = mpsc::channel(1);
-        let endpoint = |control, runtimes| EndpointTask {
+        let port = |control| PortTask {
             shared: shared.clone(),
             profile: profile.clone(),
             is_control: control,
-            runtimes,
             stop: stop.subscribe(),
             _running_guard: running_guard.clone(),
         };
 
-        let runtimes = Runtimes::new(runtimes);
-        let data = endpoint(false, runtimes.clone());
-        let quic = runtimes.for_socket(|| data.listen(data_socket))?;
-        runtimes.for_socket(|| env.spawn_critical(data.task_name(), data.run(quic, data_links)));
+        let data = port(false);
+        let endpoints = data.listen(data_socket, &runtimes)?;
+        endpoints[0].enter(|| env.spawn_critical(data.task_name(), data.run(endpoints.clone(), data_links)));
 
-        let control = endpoint(true, Runtimes::default());
+        let control = port(true);
         let supervisor = env.clone();
         let (listening_sender, listening) = oneshot::channel();
         env.spawn_socket_thread("highwater-control", move || {
             Box::pin(async move {
-                match control.listen(control_socket) {
-                    Ok(quic) => {
+                match control.listen(control_socket, &[]) {
+                    Ok(endpoints) => {
                         let _ = listening_sender.send(Ok(()));
-                        supervisor.supervise(control.task_name(), control.run(quic, control_links)).await;
+                        supervisor.supervise(control.task_name(), control.run(endpoints, control_links)).await;
                     }
                     Err(error) => drop(listening_sender.send(Err(error))),
                 }
@@ -629,74 +633,6 @@ fn start_dialling(endpoints: &[mpsc::UnboundedSender<Arc<PeerLink>>], links: Vec
     }
 }
 
-/// The task that runs one QUIC endpoint: control, or data and bulk.
-struct EndpointTask {
-    shared: Arc<NetworkState>,
-    profile: Arc<QuicProfile>,
-    is_control: bool,
-    runtimes: Runtimes,
-    stop: watch::Receiver<bool>,
-    /// A guard that is dropped when the endpoint is closed.
-    _running_guard: mpsc::Sender<()>,
-}
-
-impl EndpointTask {
-    fn task_name(&self) -> &'static str {
-        if self.is_control { "endpoint for control messages" } else { "endpoint for data" }
-    }
-
-    fn server_config(&self) -> Result<ServerConfig, StartError> {
-        let address = if self.is_control { self.shared.options.control_address } else { self.shared.options.address };
-        self.profile.server_config(&self.shared.credentials(), address)
-    }
-
-    fn listen(&self, socket: Socket) -> Result<Endpoint, StartError> {
-        let address = if self.is_control { self.shared.options.control_address } else { self.shared.options.address };
-        let listening = self.shared.env.endpoint(self.profile.endpoint_config()?, Some(self.server_config()?), socket);
-        listening.map_err(|error| StartError::Bind { address, error })
-    }
-
-    /// Runs the endpoint until told to stop. If the endpoint ends earlier the node fails, since it could no longer
-    /// reach any peer.
-    async fn run(self, quic: Endpoint, mut links: mpsc::UnboundedReceiver<Arc<PeerLink>>) -> TaskResult {
-        let env = &self.shared.env;
-        let mut stop = self.stop.clone();
-        let mut credentials = self.shared.credentials.subscribe();
-        let accepting = acceptor::run(self.shared.clone(), quic.clone(), self.is_control, &self.runtimes);
-        let mut accepting = pin!(accepting);
-        let lanes: &[Lane] = if self.is_control { &[Lane::Control] } else { &[Lane::Data, Lane::Bulk] };
-
-        let result = loop {
-            let link = tokio::select! {
-                biased;
-                _ = stop.wait_for(|stop| *stop) => break Ok(()),
-                Ok(()) = credentials.changed() => {
-                    credentials.borrow_and_update();
-                    match self.server_config() {
-                        Ok(server) => quic.set_server_config(Some(server)),
-                        Err(error) => tracing::error!(%error, "failed to apply new certificates to incoming connections"),
-                    }
-                    continue;
-                }
-                Some(link) = links.recv() => link,
-                () = &mut accepting => break Err("UDP socket error".to_owned()),
-            };
-            self.runtimes.for_outbound(|| {
-                for lane in lanes {
-                    let (shared, profile) = (self.shared.clone(), self.profile.clone());
-                    let dialler = dialler::run(shared, quic.clone(), profile, link.clone(), *lane);
-                    env.spawn_critical("peer dialler", dialler.map(Ok));
-                }
-            });
-        };
-
-        self.shared.links.load().values().for_each(|link| link.stop());
-        quic.close(VarInt::from_u32(0), CloseReason::Shutdown.to_string().as_bytes());
-        let _ = timeout(Duration::from_secs(1), quic.wait_idle()).await;
-        result
-    }
-}
-
 #[cfg(test)]
 mod tests;
 
@@ -747,9 +683,16 @@ pub(crate) fn fuzz_seeds() -> Vec<Vec<u8>> {
         boots: [(3, BootId(99))].into(),
         lineages: Lineages::default(),
         is_address_unconfirmed: false,
+        joins: Some(1),
     };
 
-    let response = hello::HelloResponse { version: hello::VERSION, cluster_id: None, node: NodeId(1), boot: BootId(5) };
+    let response = hello::HelloResponse {
+        version: hello::VERSION,
+        cluster_id: None,
+        node: NodeId(1),
+        boot: BootId(5),
+        joinable: Some(1),
+    };
     let encoded = [rmp_serde::to_vec_named(&request), rmp_serde::to_vec_named(&response)];
     let messages = encoded.map(|bytes| bytes.expect("encoding into memory cannot fail"));
     let framed = b"\x03\0\0\0abc\0\0\0\0\x01\0\0\0x".to_vec();

@@ -6,7 +6,10 @@
 //!
 //! A lane with several streams has one more, for *urgent* messages: small ones that need no order, mostly the responses
 //! to appends. QUIC sends it first, so they do not wait behind payloads.
+//!
+//! Each connection of the lane has these streams, and each stream has a queue. All queues share the limit.
 
+use super::placement::Placement;
 use crate::{NodeId, Payload, transport::SendError};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::{Mutex, MutexGuard};
@@ -29,9 +32,12 @@ pub(super) struct Outbox {
     node: NodeId,
     limit: usize,
     message_max: usize,
+    placement: Placement,
+    /// The streams of each connection: all of them, and those for ordered messages.
+    streams: usize,
     ordered_streams: usize,
     state: Mutex<OutboxState>,
-    /// A signal per QUIC stream, which wakes that stream's writer when a message is queued.
+    /// A signal per queue, which wakes that queue's writer when a message is queued.
     writer_wakeups: Vec<Notify>,
 }
 
@@ -39,6 +45,8 @@ struct OutboxState {
     is_open: bool,
     queued_bytes: usize,
     queues: Vec<VecDeque<Payload>>,
+    /// The connection that takes all messages, if the peer accepts no others.
+    sole_connection: Option<usize>,
     /// The messages that were written before the peer has accepted the connection; `None` once it has.
     unconfirmed: Option<Vec<Payload>>,
 }
@@ -52,17 +60,32 @@ pub(super) struct Batch {
 }
 
 impl Outbox {
-    pub(super) fn new(node: NodeId, ordered_streams: usize, limit: usize, message_max: usize) -> Self {
+    pub(super) fn new(
+        node: NodeId,
+        placement: Placement,
+        ordered_streams: usize,
+        limit: usize,
+        message_max: usize,
+    ) -> Self {
         let streams = ordered_streams + usize::from(ordered_streams > 1);
-        let queues = (0..streams).map(|_| VecDeque::new()).collect();
+        let queue_count = streams * placement.connections();
+        let queues = (0..queue_count).map(|_| VecDeque::new()).collect();
         let unconfirmed = Some(Vec::new());
         Outbox {
             node,
             limit,
             message_max,
+            placement,
+            streams,
             ordered_streams,
-            state: Mutex::new(OutboxState { is_open: false, queued_bytes: 0, queues, unconfirmed }),
-            writer_wakeups: (0..streams).map(|_| Notify::new()).collect(),
+            state: Mutex::new(OutboxState {
+                is_open: false,
+                queued_bytes: 0,
+                queues,
+                sole_connection: None,
+                unconfirmed,
+            }),
+            writer_wakeups: (0..queue_count).map(|_| Notify::new()).collect(),
         }
     }
 
@@ -70,27 +93,32 @@ impl Outbox {
         self.state.lock()
     }
 
-    pub(super) fn stream_count(&self) -> usize {
-        self.writer_wakeups.len()
+    pub(super) fn placement(&self) -> Placement {
+        self.placement
     }
 
-    pub(super) fn is_urgent(&self, stream: usize) -> bool {
-        stream >= self.ordered_streams
+    /// Returns the queues of a connection's streams.
+    pub(super) fn queues_of(&self, connection: usize) -> std::ops::Range<usize> {
+        connection * self.streams..(connection + 1) * self.streams
+    }
+
+    pub(super) fn is_urgent(&self, queue: usize) -> bool {
+        queue % self.streams >= self.ordered_streams
     }
 
     pub(super) fn push(&self, key: u64, message: Payload) -> Result<(), SendError> {
-        self.push_to(stream_for_key(key, self.ordered_streams), self.limit, message)
+        self.push_to(key, stream_for_key(key, self.ordered_streams), self.limit, message)
     }
 
     pub(super) fn push_unordered(&self, key: u64, message: Payload) -> Result<(), SendError> {
-        let last = self.stream_count() - 1;
+        let last = self.streams - 1;
         match self.is_urgent(last) && message.len() <= URGENT_BYTES_MAX {
-            true => self.push_to(last, self.limit.saturating_add(self.limit / URGENT_RESERVE_DIVISOR), message),
+            true => self.push_to(key, last, self.limit.saturating_add(self.limit / URGENT_RESERVE_DIVISOR), message),
             false => self.push(key, message),
         }
     }
 
-    fn push_to(&self, stream: usize, limit: usize, message: Payload) -> Result<(), SendError> {
+    fn push_to(&self, key: u64, stream: usize, limit: usize, message: Payload) -> Result<(), SendError> {
         let bytes = message.len();
         let mut state = self.state();
         if !state.is_open {
@@ -104,16 +132,32 @@ impl Outbox {
         }
 
         state.queued_bytes += bytes;
-        state.queues[stream].push_back(message);
+        let connection = state.sole_connection.unwrap_or_else(|| self.placement.connection_for(key));
+        let queue = self.queues_of(connection).start + stream;
+        state.queues[queue].push_back(message);
         drop(state);
 
-        self.writer_wakeups[stream].notify_one();
+        self.writer_wakeups[queue].notify_one();
         Ok(())
     }
 
     /// Starts accepting messages.
     pub(super) fn open(&self) {
         self.state().is_open = true;
+    }
+
+    /// Gives all messages to `connection` until the outbox is closed. The other connections must not have written any,
+    /// so that each key keeps its order.
+    pub(super) fn use_only(&self, connection: usize) {
+        let own = self.queues_of(connection);
+        let mut state = self.state();
+        state.sole_connection = Some(connection);
+        for queue in (0..self.writer_wakeups.len()).filter(|queue| !own.contains(queue)) {
+            let target = own.start + queue % self.streams;
+            let messages = std::mem::take(&mut state.queues[queue]);
+            state.queues[target].extend(messages);
+            self.writer_wakeups[target].notify_one();
+        }
     }
 
     /// Records that the peer has accepted the connection, and so will notice its loss.
@@ -128,6 +172,7 @@ impl Outbox {
         let mut state = self.state();
         let had_unwritten = state.queued_bytes > 0;
         state.is_open = false;
+        state.sole_connection = None;
         state.queued_bytes = 0;
         let queued: Vec<_> = state.queues.iter_mut().flat_map(std::mem::take).collect();
         let written = state.unconfirmed.replace(Vec::new());
@@ -139,21 +184,21 @@ impl Outbox {
         self.state().queued_bytes
     }
 
-    /// Waits for the next batch to write on a stream. Cancel-safe.
-    pub(super) async fn next_batch(&self, stream: usize) -> Batch {
+    /// Waits for the next batch of a queue. Cancel-safe.
+    pub(super) async fn next_batch(&self, queue: usize) -> Batch {
         loop {
-            let messages = self.take_messages(stream);
+            let messages = self.take_messages(queue);
             if messages.is_empty() {
-                self.writer_wakeups[stream].notified().await;
+                self.writer_wakeups[queue].notified().await;
             } else {
                 return encode(&messages);
             }
         }
     }
 
-    fn take_messages(&self, stream: usize) -> Vec<Payload> {
+    fn take_messages(&self, queue: usize) -> Vec<Payload> {
         let mut state = self.state();
-        let queue = &mut state.queues[stream];
+        let queue = &mut state.queues[queue];
         let mut messages = Vec::new();
         let mut bytes = 0;
         while let Some(message) = queue.front()
@@ -308,7 +353,7 @@ mod tests {
     fn outgoing_message_counts_against_send_queue_limit_until_written_to_quic_stream() {
         let message = |n: usize| Payload::from(Bytes::from(vec![0; n]));
         let full = |waiting| Err(SendError::Full { node: NodeId(2), waiting, limit: 100 });
-        let outbox = Outbox::new(NodeId(2), 4, 100, 1000);
+        let outbox = Outbox::new(NodeId(2), Placement::SINGLE, 4, 100, 1000);
         assert_eq!(outbox.push(1, message(1)), Err(SendError::NotConnected { node: NodeId(2) }));
 
         outbox.open();
@@ -333,9 +378,29 @@ mod tests {
     }
 
     #[test]
+    fn messages_queued_for_further_connections_move_to_the_only_one_in_order() {
+        let outbox = Outbox::new(NodeId(2), Placement::new(4), 2, 1000, 1000);
+        let push_round = |round: u8| {
+            (0..32_u8).for_each(|key| outbox.push(key.into(), Bytes::from(vec![key, round]).into()).unwrap());
+        };
+        outbox.open();
+        push_round(0);
+        outbox.use_only(2);
+        push_round(1);
+
+        let mut rounds = [0_u8; 32];
+        for message in outbox.queues_of(2).flat_map(|queue| outbox.take_messages(queue)) {
+            let bytes = message.contiguous();
+            assert_eq!(bytes[1], rounds[usize::from(bytes[0])]);
+            rounds[usize::from(bytes[0])] += 1;
+        }
+        assert_eq!(rounds, [2; 32]);
+    }
+
+    #[test]
     fn messages_written_to_a_connection_that_the_peer_never_accepted_are_reported_as_lost() {
         let message = |text: &'static str| Payload::from(Bytes::from(text));
-        let outbox = Outbox::new(NodeId(2), 1, 100, 1000);
+        let outbox = Outbox::new(NodeId(2), Placement::SINGLE, 1, 100, 1000);
         for is_accepted in [false, true, false] {
             outbox.open();
             outbox.push(1, message("written")).unwrap();

@@ -7,8 +7,11 @@ use crate::{
     },
 };
 use bytes::Bytes;
+use quinn::Endpoint;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::Instant as Wall;
+
+mod several_connections;
 
 #[derive(Debug, PartialEq)]
 enum InboxEvent {
@@ -117,65 +120,6 @@ async fn message_that_arrives_before_the_inbox_is_set_is_delivered() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     starting.network.set_inbox(Arc::new(RecordingInbox(inbox)));
     starting.wait_for_event(&InboxEvent::Message(NodeId(1), BootId(1), Lane::Data, "early".into())).await;
-}
-
-/// Starts a thread with a runtime, which runs until the returned sender is dropped.
-async fn start_runtime(name: &str) -> (Handle, oneshot::Sender<()>) {
-    let (handle_sender, handle) = oneshot::channel();
-    let (stop, stopped) = oneshot::channel();
-    let run = async move {
-        let _ = handle_sender.send(Handle::current());
-        let _ = stopped.await;
-    };
-    Env::real().spawn_socket_thread(name, move || Box::pin(run)).unwrap();
-    (handle.await.unwrap(), stop)
-}
-
-#[tokio::test]
-async fn quic_transport_on_several_runtimes_serves_each_peer_on_its_own_thread_and_in_order() {
-    /// Returns each request, and records the names of the threads that it was called on.
-    struct Echo(Arc<Mutex<BTreeMap<NodeId, Vec<String>>>>);
-
-    impl Service for Echo {
-        fn call(&self, from: NodeId, body: Payload, reply: ReplySender) {
-            let thread = std::thread::current().name().unwrap().to_owned();
-            self.0.lock().entry(from).or_default().push(thread);
-            reply.send(body);
-        }
-    }
-
-    let ca = TestCa::new();
-    let runtimes = futures_util::future::join_all(["socket", "first", "second"].map(start_runtime)).await;
-    let handles = runtimes.iter().map(|(handle, _)| handle.clone()).collect();
-    let server = QuicNetwork::start_on(options(ca.identity("prod", 1), 1), Env::real(), handles).await.unwrap();
-    let received = Arc::new(Mutex::new(BTreeMap::new()));
-    let server_rpc = Rpc::new(server.clone(), Env::real());
-    server_rpc.serve(9, Arc::new(Echo(received.clone())));
-
-    let bodies: Vec<Bytes> = (0..100_u8).map(|n| vec![n; 10_000].into()).collect();
-    let mut clients = Vec::new();
-    for (node, thread) in [(2, "second"), (3, "first")] {
-        let mut client = start_node(ca.identity("prod", node), node.into()).await;
-        client.network.set_peers(vec![server.shared.advertised.clone()]);
-        client.wait_for_event(&InboxEvent::Up(NodeId(1), BootId(1), Lane::Data)).await;
-
-        // The test's inbox takes the place of an RPC endpoint, so the calls get their headers here.
-        let header = Bytes::from([&[1, 9][..], &[0; 18]].concat());
-        for body in &bodies {
-            client.network.send(NodeId(1), Lane::Data, 0, Payload::new([header.clone(), body.clone()])).unwrap();
-        }
-        let mut responses = Vec::new();
-        while responses.len() < bodies.len() {
-            if let InboxEvent::Message(_, _, Lane::Data, response) = client.next_event().await {
-                responses.push(response.slice(header.len()..));
-            }
-        }
-
-        assert!(responses == bodies);
-        assert!(received.lock()[&NodeId(node)].iter().all(|name| name == thread));
-        clients.push(client);
-    }
-    server.shutdown().await;
 }
 
 #[tokio::test]
@@ -471,6 +415,7 @@ async fn send_hello_until_closed(
         boots: super::Boots::new(),
         lineages: super::Lineages::default(),
         is_address_unconfirmed: false,
+        joins: None,
     };
     tamper(&mut request);
 
@@ -540,6 +485,10 @@ async fn quic_transport_closes_connection_on_invalid_handshake_or_oversized_fram
 
     let (code, _) = send_hello_until_closed(&a, &identity, |hello| hello.lane = 77, &[]).await;
     assert_eq!(code, 9);
+
+    // A further connection without a first.
+    let (code, _) = send_hello_until_closed(&a, &identity, |hello| hello.joins = Some(1), &[]).await;
+    assert_eq!(code, 15);
 
     let same_node = ca.identity("prod", 1);
     let (code, _) = send_hello_until_closed(&a, &same_node, |_| {}, &[]).await;

@@ -558,8 +558,7 @@ async fn start_quic_network(
         rollback_detection::reset_rollback_detection(directory).await.map_err(NodeError::Storage)?;
     }
     rollback_detection::prepare_transport(directory, &mut options).await?;
-    let runtimes = arbiters.network_runtimes(env).await.map_err(|error| NodeError::Threads(error.to_string()))?;
-    QuicNetwork::start_on(options, env.clone(), runtimes).await.map_err(NodeError::Network)
+    QuicNetwork::start_on(options, env.clone(), arbiters.network_runtimes(env)).await.map_err(NodeError::Network)
 }
 
 async fn open_listeners(

@@ -8,12 +8,16 @@ use highwater_protocol::{
     advice::{Advice, Reaction},
     clock,
 };
-use highwater_raft::env::{Env, LocalFuture};
+use highwater_raft::{
+    env::{Env, LocalFuture},
+    transport::quic::runtime_for_key,
+};
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     cell::Cell,
     future::Future,
     io,
+    ops::Range,
     sync::{
         Arc, OnceLock,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -35,9 +39,12 @@ enum Mode {
     Dedicated { arbiters: Vec<Arbiter>, heartbeats: Heartbeats, on_exit: ExitCallback, background_tasks: AtomicUsize },
 }
 
-/// Number of arbiters from which they share the connections between nodes. With fewer, the additional thread crossings
-/// cost more than one arbiter's share of the work.
+/// Number of arbiters from which they share the QUIC sockets and the connections between nodes. With fewer, the
+/// additional thread crossings cost more than one arbiter's share of the work.
 const SPREAD_NETWORK_ARBITERS_MIN: usize = 4;
+/// Number of arbiters from which arbiter 0, which runs the upkeep of the cluster, gets no Raft groups, connections or
+/// sockets. With fewer, the others would miss its core.
+const DEDICATED_UPKEEP_ARBITERS_MIN: usize = 12;
 
 /// The callback for an arbiter that exits unexpectedly.
 type ExitCallback = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
@@ -46,6 +53,8 @@ type ExitCallback = Arc<OnceLock<Box<dyn Fn(ArbitersError) + Send + Sync>>>;
 struct Arbiter {
     /// The queue through which the thread gets work; `None` once it is stopped.
     queue: Mutex<Option<mpsc::UnboundedSender<Task>>>,
+    /// The thread's runtime; `None` once it is stopped, since a handle keeps the runtime's file descriptors open.
+    runtime: Mutex<Option<Handle>>,
     /// A channel that closes when the thread exits.
     running: watch::Receiver<()>,
 }
@@ -164,10 +173,13 @@ impl Arbiters {
     /// Returns the index of the arbiter to which `key`, such as a Raft group's id, is assigned; the mapping never
     /// changes.
     pub fn index_for(&self, key: u64) -> usize {
-        let len = u64::try_from(self.len()).expect("the thread count fits in u64");
-        // Fibonacci hashing: neighbouring Raft groups of a topic land on different arbiters whatever their stride.
-        usize::try_from((key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) % len)
-            .expect("the index is below the thread count")
+        let workers = self.workers();
+        workers.start + runtime_for_key(key, workers.len())
+    }
+
+    /// Returns the indexes of the arbiters that run Raft groups, connections and sockets.
+    fn workers(&self) -> Range<usize> {
+        usize::from(self.len() >= DEDICATED_UPKEEP_ARBITERS_MIN)..self.len()
     }
 
     /// Calls `start` on the given arbiter, runs the resulting future on that thread, and returns the future's output.
@@ -212,16 +224,16 @@ impl Arbiters {
         let _ = self.run(env, arbiter, start).now_or_never();
     }
 
-    /// Returns the runtimes for the connections between nodes; none if they are to stay on arbiter 0. The list starts
-    /// with arbiter 1, which thus receives from peers while arbiter 0 receives from clients.
-    pub async fn network_runtimes(&self, env: &Env) -> Result<Vec<Handle>, ArbitersError> {
-        let mut runtimes = Vec::new();
-        if self.len() >= SPREAD_NETWORK_ARBITERS_MIN {
-            for arbiter in 1..self.len() {
-                runtimes.push(self.run(env, arbiter, || async { Handle::current() }).await?);
+    /// Returns the runtimes for QUIC sockets and the connections between nodes, in the order in which
+    /// [`index_for`](Self::index_for) assigns keys; none if they are to stay on arbiter 0.
+    pub fn network_runtimes(&self, env: &Env) -> Vec<Handle> {
+        match &*self.0 {
+            Mode::CurrentThread => env.simulated_runtimes(),
+            Mode::Dedicated { arbiters, .. } if arbiters.len() >= SPREAD_NETWORK_ARBITERS_MIN => {
+                arbiters[self.workers()].iter().filter_map(|arbiter| arbiter.runtime.lock().clone()).collect()
             }
+            Mode::Dedicated { .. } => Vec::new(),
         }
-        Ok(runtimes)
     }
 
     /// Stops the threads, dropping the tasks that still run on them.
@@ -265,9 +277,11 @@ impl Arbiter {
     fn start(name: &str, arbiter: usize, on_exit: ExitCallback) -> io::Result<Self> {
         let (queue, mut tasks) = mpsc::unbounded_channel::<Task>();
         let (running_sender, running) = watch::channel(());
+        let (runtime_sender, runtime) = std::sync::mpsc::channel();
         Env::real().spawn_socket_thread(name, move || {
             RUNNING.set(Some(running_sender));
             Box::pin(async move {
+                let _ = runtime_sender.send(Handle::current());
                 let mut exit_guard = ExitGuard { arbiter, on_exit, stopped: false };
                 while let Some(task) = tasks.recv().await {
                     task();
@@ -275,7 +289,8 @@ impl Arbiter {
                 exit_guard.stopped = true;
             })
         })?;
-        Ok(Self { queue: Mutex::new(Some(queue)), running })
+        let runtime = runtime.recv().map_err(io::Error::other)?;
+        Ok(Self { queue: Mutex::new(Some(queue)), runtime: Mutex::new(Some(runtime)), running })
     }
 
     fn queue(&self) -> MutexGuard<'_, Option<mpsc::UnboundedSender<Task>>> {
@@ -289,6 +304,7 @@ impl Arbiter {
 
     fn stop(&self) {
         self.queue().take();
+        self.runtime.lock().take();
     }
 }
 
@@ -350,11 +366,13 @@ mod tests {
         arbiters.stop();
     }
 
-    #[tokio::test]
-    async fn peer_connections_leave_the_first_arbiter_only_on_nodes_with_enough_arbiters() {
-        for (count, runtimes) in [(1, 0), (3, 0), (4, 3)] {
+    #[test]
+    fn network_is_spread_and_upkeep_has_its_own_arbiter_only_on_nodes_with_enough_arbiters() {
+        for (count, runtimes, first_worker) in [(1, 0, 0), (3, 0, 0), (4, 4, 0), (12, 11, 1)] {
             let arbiters = Arbiters::spawn("test-network", count).unwrap();
-            assert_eq!(arbiters.network_runtimes(&Env::real()).await.unwrap().len(), runtimes);
+            assert_eq!(arbiters.network_runtimes(&Env::real()).len(), runtimes);
+            let used: std::collections::BTreeSet<_> = (0..1000).map(|key| arbiters.index_for(key)).collect();
+            assert!(used.into_iter().eq(first_worker..count));
             arbiters.stop();
         }
     }

@@ -31,7 +31,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A listener for the native protocol.
 pub struct NativeListener {
-    endpoint: Endpoint,
+    /// The endpoints on the listener's port; at least one.
+    endpoints: Vec<Endpoint>,
 }
 
 /// What a listener's config says about each of its clients.
@@ -44,7 +45,7 @@ struct ClientPolicy {
 
 impl Gateway {
     /// Accepts native clients until the node starts to shut down. Must be called within a tokio runtime, which drives
-    /// the socket.
+    /// the socket unless the node has enough arbiters to share that work.
     pub fn listen_native(
         &self,
         listener: &Listener,
@@ -73,30 +74,33 @@ impl Gateway {
             );
         }
 
-        let endpoint = env.endpoint(endpoint_config(identity, env), Some((*network).clone()), socket);
-        let endpoint = endpoint.map_err(|error| bind_error(&error))?;
+        // The sockets for peers are on the first arbiters, so these take the last.
+        let mut runtimes = self.0.arbiters.network_runtimes(env);
+        runtimes.reverse();
+        let group = env.endpoint_group(endpoint_config(identity, env), (*network).clone(), socket, &runtimes);
+        let group = group.map_err(|error| bind_error(&error))?;
+        let endpoints: Vec<Endpoint> = group.into_iter().map(|endpoint| endpoint.quic).collect();
         self.record_certificate_expiry(listener, identity);
 
         let loopback = Arc::new(ArcSwap::new(loopback));
         let current_loopback = loopback.clone();
-        let listening = endpoint.clone();
+        let listening = endpoints.clone();
         let current_tcp_tls = tcp_tls.clone();
         let install = move |tls: rustls::ServerConfig| {
             current_tcp_tls.store(Arc::new(tls.clone()));
             if let Ok((loopback, network)) = quic_configs(tls) {
                 current_loopback.store(loopback);
-                listening.set_server_config(Some((*network).clone()));
+                listening.iter().for_each(|endpoint| endpoint.set_server_config(Some((*network).clone())));
             }
         };
         let trust = ClientTrust::new(self.0.broker.clone(), listener, certificates.client_verifier(listener)?);
         self.spawn_certificate_reload(certificates.clone(), listener.clone(), trust.clone(), install);
 
         tracing::info!(listener = %listener.bind, auth, manage = listener.manage, "listening for clients");
-        let gateway = self.clone();
-        let listening = endpoint.clone();
         let caller = self.0.broker.caller_for_listener(listener);
         let policy = ClientPolicy { caller, requires_login: listener.require_login, trust };
-        if let Some(socket) = endpoint.local_addr().ok().and_then(|address| self.bind_native_tcp(listener, address)) {
+        if let Some(socket) = endpoints[0].local_addr().ok().and_then(|address| self.bind_native_tcp(listener, address))
+        {
             let policy = policy.clone();
             let accepting = self.clone().accept_sockets(socket, move |gateway, socket, address, slot| {
                 gateway.handshake_native_tcp((socket, address), tcp_tls, slot, policy)
@@ -104,11 +108,14 @@ impl Gateway {
             let env = env.clone();
             self.spawn_on_arbiter(move || run_critical(env, "the native listener on TCP", accepting));
         }
-        let env = env.clone();
-        self.spawn_on_arbiter(move || {
-            run_critical(env, "the native listener", gateway.accept_native(listening, loopback, policy))
-        });
-        Ok(NativeListener { endpoint })
+        for endpoint in &endpoints {
+            let (gateway, env, endpoint) = (self.clone(), env.clone(), endpoint.clone());
+            let (loopback, policy) = (loopback.clone(), policy.clone());
+            self.spawn_on_arbiter(move || {
+                run_critical(env, "the native listener", gateway.accept_native(endpoint, loopback, policy))
+            });
+        }
+        Ok(NativeListener { endpoints })
     }
 
     /// Binds the TCP port, if it is free. Configs of earlier releases may use it otherwise, so that is no error.
@@ -169,7 +176,8 @@ impl Gateway {
         };
 
         let gateway = self.clone();
-        // Accepted on the connection's arbiter, so that its packets are built on that thread too.
+        // Accepted on the connection's arbiter, so that its packets are built on that thread too. That is the next one
+        // in turn: clients choose their socket at random, so a few busy ones would often share its arbiter.
         self.spawn_on_arbiter(move || gateway.handshake_native(incoming, config, slot, policy));
     }
 
@@ -281,13 +289,17 @@ fn is_rejection(error: &quinn::ConnectionError) -> bool {
 impl NativeListener {
     /// Returns the address that the listener is bound to.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.endpoint.local_addr()
+        self.endpoints[0].local_addr()
     }
 
     /// Closes all remaining connections, and waits up to a second until their clients have been notified.
     pub async fn close(&self) {
-        self.endpoint.close(quinn::VarInt::from_u32(0), b"this node is shutting down");
-        let _ = timeout(Duration::from_secs(1), self.endpoint.wait_idle()).await;
+        let mut closing = Vec::new();
+        for endpoint in &self.endpoints {
+            endpoint.close(quinn::VarInt::from_u32(0), b"this node is shutting down");
+            closing.push(endpoint.wait_idle());
+        }
+        let _ = timeout(Duration::from_secs(1), futures_util::future::join_all(closing)).await;
     }
 }
 

@@ -59,6 +59,8 @@ pub(super) struct Lan {
     first_octet: u8,
     /// The seed of the nodes' distances, if they are distant.
     distance_seed: Option<u64>,
+    /// Whether nodes spread their sockets and connections as they do with many arbiters.
+    has_large_nodes: bool,
     /// The quality of links that have no fault of their own.
     quality: Cell<NetworkQuality>,
 }
@@ -114,6 +116,7 @@ impl Net {
             nodes: node_id_max,
             first_octet,
             distance_seed: options.schedule.distant.then_some(options.seed),
+            has_large_nodes: options.seed % 3 == 2,
             quality: Cell::default(),
         };
         lan.set_quality(NetworkQuality::default());
@@ -315,6 +318,19 @@ impl Net {
         let Net::Full(lan) = self else { return None };
         env.take_sockets_from(lan.wire.join(lan.node_address(node)));
         Some(lan.certificates.of(types::NodeId(node)))
+    }
+
+    /// In a third of the runs in full mode: gives a booting node the endpoints and connections of several arbiters.
+    /// Their number changes with each `incarnation`; with none, the node connects as release 0.1.3 does.
+    pub(super) fn choose_arbiters(&self, incarnation: u64, env: &Env) {
+        if matches!(self, Net::Full(lan) if lan.has_large_nodes) {
+            env.simulate_runtimes(match incarnation % 5 {
+                0 => 0,
+                2 => 11,
+                3 => 5,
+                _ => 4,
+            });
+        }
     }
 
     /// In full mode: returns a node's address.

@@ -173,6 +173,7 @@ impl World {
         let tasks = TaskSet::labelled((number << 8) | u64::from(id));
         let env = self.new_env(tasks.clone());
         env.enable_injected_delays();
+        self.net.choose_arbiters(number, &env);
         self.enable_poll_delays(&tasks);
         if self.clock_skew_ms(id) != 0 {
             env.jump_clock(self.clock_skew_ms(id));

@@ -151,6 +151,9 @@ pub(super) struct ProduceArgs {
     /// How long a batch waits for more records, in milliseconds [default: 0; with --batch-bytes, until it is full]
     #[arg(long)]
     linger_ms: Option<u64>,
+    /// Send each record to the next partition in turn [default: each sender has one key, and so one partition]
+    #[arg(long, conflicts_with = "batch_bytes")]
+    spread: bool,
     /// Results of other brokers to show in the same table: JSON lines with the keys of `-o json`
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
@@ -195,6 +198,18 @@ impl ProduceArgs {
     fn effective_inflight(&self, requested: usize) -> usize {
         let Some(batch) = self.batch_bytes else { return requested };
         requested.max(2 * self.bed.partitions as usize * batch.div_ceil(self.bed.size.max(1)))
+    }
+
+    /// Returns a function from a sender to the partition of its next record; `None` leaves the choice to the key.
+    fn partitioner(&self) -> impl Fn(usize) -> Option<u32> + use<> {
+        let partitions = self.bed.partitions;
+        let next = self.spread.then(|| Cell::new(0u32));
+        let fills_batches = self.batch_bytes.is_some();
+        move |task: usize| match &next {
+            Some(next) => Some(next.replace((next.get() + 1) % partitions)),
+            // The senders are spread evenly, so that each partition can fill its batches.
+            None => fills_batches.then(|| u32::try_from(task).unwrap_or(0) % partitions),
+        }
     }
 
     fn linger(&self) -> Duration {
@@ -363,11 +378,10 @@ async fn measure_run(
     let batches_before = client.stats().batches_acknowledged;
     let acknowledged_total = acknowledged.clone();
 
-    // With `--batch-bytes` the senders are spread evenly over the partitions, so that each can fill its batches.
-    let partitions = args.batch_bytes.map(|_| args.bed.partitions);
+    let next_partition = args.partitioner();
     let send = move |task: usize| {
         let mut record = record.clone().key(Bytes::copy_from_slice(&task.to_be_bytes()));
-        record.partition = partitions.map(|partitions| u32::try_from(task).unwrap_or(0) % partitions);
+        record.partition = next_partition(task);
         let count = acknowledged.clone();
         load::publish(sender.clone(), record).map_ok(move |()| count.set(count.get() + 1))
     };
@@ -538,6 +552,14 @@ mod tests {
         let full = parse_args(&["--partitions", "300", "--batch-bytes", "16384"]);
         assert_eq!((full.effective_inflight(1_000), full.linger()), (300 * 16 * 2, FULL_BATCH_LINGER));
         assert_eq!(parse_args(&["--batch-bytes", "16384"]).effective_inflight(1_000), 1_000);
+    }
+
+    #[test]
+    fn cli_bench_moves_a_sender_to_other_partitions_only_with_spread() {
+        let partitions = |arguments: &[&str]| [4usize; 4].map(parse_args(arguments).partitioner());
+        assert_eq!(partitions(&["--partitions", "3"]), [None; 4]);
+        assert_eq!(partitions(&["--partitions", "3", "--batch-bytes", "4096"]), [Some(1); 4]);
+        assert_eq!(partitions(&["--partitions", "3", "--spread"]), [Some(0), Some(1), Some(2), Some(0)]);
     }
 
     #[test]

@@ -6,11 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from compare.driver.brokers.base import Setup, to_sample
+from compare.driver.brokers.base import Setup, Timing, to_sample
 from compare.driver.brokers.highwater import Highwater
 from compare.driver.brokers.minimal import Minimal
+from compare.driver.commands import Failure
 from compare.driver.network import ADDRESSES, Host, Network
-from compare.driver.plan import HIGHWATER, LISTENER, OVER_TCP, READ, STEADY, Link, produce
+from compare.driver.plan import HIGHWATER, LISTENER, OVER_TCP, READ, SLOW_SYNCS, STEADY, Link, produce
+from compare.driver.rounds import check_delayed_syncs
 from harness import NotRun
 
 pytestmark = pytest.mark.short
@@ -44,10 +46,43 @@ class Transport(unittest.TestCase):
 
     def test_only_the_tcp_subject_selects_tcp(self):
         broker = self.broker_with("rate=2")
-        self.assertEqual([broker.measure(it, READ, 1, "").value for it in (HIGHWATER, OVER_TCP)], [1, 2])
+        self.assertEqual([broker.measure(it, READ, Timing(0, 1), "").value for it in (HIGHWATER, OVER_TCP)], [1, 2])
 
     def test_binary_that_rejects_tcp_is_skipped(self):
-        self.assertRaises(NotRun, self.broker_with("exit 1").measure, OVER_TCP, READ, 1, "")
+        self.assertRaises(NotRun, self.broker_with("exit 1").measure, OVER_TCP, READ, Timing(0, 1), "")
+
+
+class Producing(unittest.TestCase):
+    def setUp(self):
+        self.work = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.old, self.new = self.client("old", "", 1024), self.client("new", "--spread", 2048)
+
+    def client(self, name, help_text, rate):
+        script = f"""case $* in *--help) echo "{help_text}" ;; *) echo "$*" >{self.work}/arguments; echo '{{"acks_per_s": {rate}}}' ;; esac"""
+        (self.work / name).write_text(f"#!/bin/sh\n{script}\n")
+        (self.work / name).chmod(0o755)
+        return self.work / name
+
+    def broker(self, *binaries):
+        broker = Highwater("highwater", Setup(self.work, 0), *binaries)
+        broker.data.mkdir(exist_ok=True)
+        return broker
+
+    def test_old_baseline_borrows_the_client_only_for_several_partitions(self):
+        broker = self.broker(self.old, self.new)
+        self.assertEqual([broker.measure(HIGHWATER, produce(it, 1), Timing(0, 1), "").value for it in (1, 12)], [1024, 2048])
+        self.assertIn("--spread", (self.work / "arguments").read_text())
+
+    def test_binary_that_cannot_spread_is_skipped(self):
+        self.assertRaises(NotRun, self.broker(self.old).measure, HIGHWATER, produce(12, 1), Timing(0, 1), "")
+
+    def test_warm_up_fills_two_wal_files_and_the_measurement_one_within_a_limit(self):
+        timings = [self.broker(self.new).timing(HIGHWATER, produce(1, it), 3, "") for it in (1, 64)]
+        self.assertEqual(timings, [Timing(16, 8), Timing(60, 30)])
+
+    def test_broker_whose_syncs_escape_the_delay_fails(self):
+        check_delayed_syncs(SLOW_SYNCS, 6400, 100)
+        self.assertRaises(Failure, check_delayed_syncs, SLOW_SYNCS, 6400, 99)
 
 
 class Output(unittest.TestCase):

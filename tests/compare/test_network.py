@@ -12,7 +12,7 @@ import pytest
 
 from compare.driver import main, network
 from compare.driver.brokers.base import Setup
-from compare.driver.plan import Link
+from compare.driver.plan import CASES, SLOW_SYNCS, SUBJECTS, Link
 from compare.driver.results import Results
 
 pytestmark = pytest.mark.short
@@ -53,6 +53,16 @@ class Choice(unittest.TestCase):
         for hosts, expected in ((HOSTS, {"highwater": "10.77.0.2", "loopback": "127.0.0.1"}), (network.LOOPBACK, {"highwater": "127.0.0.1"})):
             brokers = main.select_jobs(args, Setup(self.work, 0, hosts))
             self.assertEqual({it.name: it.hosts[1].address for it in brokers}, expected)
+
+    def test_slow_syncs_run_on_separate_clusters_of_every_broker(self) -> None:
+        args = main.parse_arguments([sys.executable])
+        plain, slow = (main.select_jobs(args, Setup(self.work, 0, HOSTS, delay)) for delay in (0, 1))
+        self.assertNotIn(SLOW_SYNCS, [case for jobs in plain.values() for _, case in jobs])
+        self.assertEqual({case for jobs in slow.values() for _, case in jobs}, {SLOW_SYNCS})
+        self.assertEqual({it.name for it in slow}, {"highwater", "nats", "kafka", "rabbitmq", "rocketmq", "artemis"})
+
+    def test_every_case_has_kafka_beside_it(self) -> None:
+        self.assertEqual({case for it in SUBJECTS if it.broker == "kafka" for case in it.cases}, set(CASES))
 
     def test_interruption_ends_a_running_program(self) -> None:
         with self.assertRaises(KeyboardInterrupt), network.running(["sh", "-c", "echo ready; exec sleep 60"]) as pid:

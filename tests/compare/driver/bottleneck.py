@@ -8,6 +8,7 @@ from pathlib import Path
 
 from compare.driver import network
 from compare.driver.brokers import Broker
+from compare.driver.brokers.base import Timing
 from compare.driver.plan import HIGHWATER, produce
 
 CASE = produce(12, 1000)
@@ -18,7 +19,7 @@ MARGIN_SECONDS = 4
 
 def measure(broker: Broker, hosts: network.Network, load: Path) -> str:
     def acks(seconds: int) -> float:
-        return broker.measure(HIGHWATER, CASE, seconds, broker.client_options(HIGHWATER, CASE)[0]).value
+        return broker.measure(HIGHWATER, CASE, Timing(1, seconds), broker.client_options(HIGHWATER, CASE)[0]).value
 
     def tcp(warm_up_seconds: int) -> float:
         return network.measure_stream(hosts.client, hosts.hosts[0], load, warm_up_seconds, SECONDS)["mb_per_s"]

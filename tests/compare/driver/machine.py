@@ -33,13 +33,13 @@ def measure_sync_seconds(directory: Path) -> float:
     return median(times)
 
 
-def wait_until_quiet() -> float:
+def wait_until_quiet(timeout_seconds: float = QUIET_TIMEOUT_SECONDS) -> float:
     """Waits briefly for background work to end, and returns the share of CPU time that is still in use."""
     def ticks() -> tuple[int, int]:
         counters = [int(it) for it in Path("/proc/stat").read_text().split()[1:9]]
         return counters[3], sum(counters)
 
-    deadline = time.monotonic() + QUIET_TIMEOUT_SECONDS
+    deadline = time.monotonic() + timeout_seconds
     while True:
         idle_before, total_before = ticks()
         time.sleep(0.25)
@@ -79,8 +79,11 @@ def thread_cpu_seconds(pid: int) -> dict[tuple[str, int], float]:
     for task in Path(f"/proc/{pid}/task").iterdir():
         with suppress(OSError):
             start, _, rest = (task / "stat").read_text().rpartition(") ")
-            user, system = rest.split()[11:13]
-            threads[start.partition("(")[2], int(task.name)] = (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
+            seconds = sum(map(int, rest.split()[11:13])) / os.sysconf("SC_CLK_TCK")
+            # It is more precise than ticks, but not every kernel has it.
+            with suppress(FileNotFoundError):
+                seconds = int((task / "schedstat").read_text().split()[0]) / 1e9
+            threads[start.partition("(")[2], int(task.name)] = seconds
     return threads
 
 

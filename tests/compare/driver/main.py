@@ -18,7 +18,7 @@ from compare.driver.brokers.base import SOURCES, Setup
 from compare.driver.commands import Failure, execute
 from compare.driver.plan import BASELINE, CASES, DISTANT, HIGHWATER, ON_LOOPBACK, SUBJECTS, Link
 from compare.driver.results import Results
-from compare.driver.rounds import STOP_SIGNALS, Job, Run, one_line
+from compare.driver.rounds import STOP_SIGNALS, Job, Progress, Run, one_line
 from harness import ROOT, NotRun, require_programs
 
 FORMATS = {"table": report.as_text, "markdown": report.as_markdown, "json": report.as_json, "svg": chart.svg}
@@ -66,8 +66,9 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--bandwidth", type=below(math.inf), default=0, metavar="MBIT", help="Mbit/s to and from each host; default: unlimited")
     parser.add_argument("--beside-tcp", action="store_true", help="only measure how Highwater and a TCP stream share the --bandwidth")
     parser.add_argument("--loopback", action="store_true", help="run everything on loopback instead of in network namespaces")
-    parser.add_argument("--rounds", type=at_least(1), default=5, metavar="N", help="default: %(default)s")
-    parser.add_argument("--seconds", type=at_least(1), default=2, metavar="N", help="length of each measurement; default: %(default)s")
+    parser.add_argument("--rounds", type=at_least(1), default=3, metavar="N", help="default: %(default)s")
+    parser.add_argument("--seconds", type=at_least(1), default=3, metavar="N", help="least length of each measurement; default: %(default)s")
+    parser.add_argument("--short", action="store_true", help="do not lengthen Highwater's measurements until they include the recycling of its WAL")
     parser.add_argument("--warm-up", type=at_least(0), default=40, metavar="SECONDS", help="for each cluster of JVMs; default: %(default)s")
     parser.add_argument("-o", "--output", choices=FORMATS, default="table", help="default: %(default)s")
     parser.add_argument("--update-docs", action="store_true", help="replace the results in README.md and on the benchmark page, without targets and the baseline")
@@ -75,6 +76,8 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     args.link = Link(args.delay, args.loss, args.bandwidth)
     if args.loopback and args.link != Link():
         parser.error("--delay, --loss and --bandwidth need network namespaces; remove --loopback")
+    if args.short and args.update_docs:
+        parser.error("the docs describe measurements that include recycling; remove --short")
     if args.beside_tcp and not (args.binary and args.bandwidth):
         parser.error("--beside-tcp needs a binary and --bandwidth")
     return args
@@ -100,12 +103,13 @@ def select_jobs(args: argparse.Namespace, setup: Setup) -> dict[Broker, list[Job
         subjects = [it for it in subjects if it != ON_LOOPBACK]
     by_name: dict[str, list[Job]] = {}
     for subject in subjects:
-        by_name.setdefault(subject.broker, []).extend((subject, case) for case in subject.cases if case.name in args.cases)
+        cases = [it for it in subject.cases if it.name in args.cases and it.sync_delay_ms == setup.sync_delay_ms]
+        by_name.setdefault(subject.broker, []).extend((subject, case) for case in cases)
 
     def create(name: str) -> Broker:
         if name == ON_LOOPBACK.broker:
             return Highwater(name, replace(setup, network=network.LOOPBACK), args.binary)
-        return PEERS[name](name, setup) if name in PEERS else Highwater(name, setup, args.baseline if name == BASELINE.broker else args.binary)
+        return PEERS[name](name, setup) if name in PEERS else Highwater(name, setup, args.baseline if name == BASELINE.broker else args.binary, args.binary)
 
     return {create(name): sorted(jobs, key=lambda job: CASES.index(job[1])) for name, jobs in by_name.items() if jobs}
 
@@ -127,14 +131,16 @@ def measure(args: argparse.Namespace, work: Path) -> tuple[Results, bool]:
     """Returns the results, and whether the run reached its end."""
     sync_seconds = machine.measure_sync_seconds(work)
     results = Results(datetime.date.today().isoformat(), machine.describe(work, sync_seconds), args.rounds, args.seconds, args.warm_up)
-    is_complete = True
+    is_complete, progress = True, Progress()
     with ExitStack() as stack:
         hosts = network.LOOPBACK if args.loopback else connect(args.link, work / "load", stack, results)
-        jobs = select_jobs(args, Setup(work, sync_seconds, hosts))
-        if not jobs:
+        setups = [Setup(work, sync_seconds + it / 1000, hosts, it, not args.short) for it in sorted({case.sync_delay_ms for case in CASES})]
+        phases = [jobs for setup in setups if (jobs := select_jobs(args, setup))]
+        if not phases:
             raise Failure("the selected subjects run none of the selected cases; the baseline also needs --baseline, and `loopback` needs namespaces")
         try:
-            Run(jobs, results).run()
+            for jobs in phases:
+                Run(jobs, results, progress).run()
         except KeyboardInterrupt:
             results.failures.append("the run was interrupted, so some figures have fewer rounds")
             is_complete = False

@@ -1,5 +1,5 @@
 """What is measured: the cases, the subjects that run them, and the link between the hosts."""
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 
 
@@ -34,6 +34,8 @@ class Case:
     kind: Kind
     partitions: int = 1
     inflight: int = 1
+    # Added to each sync of every node.
+    sync_delay_ms: int = 0
 
 
 def produce(partitions: int, inflight: int) -> Case:
@@ -46,14 +48,17 @@ SATURATED = (produce(1, 1000), produce(12, 1000))
 # Fills a long round trip. It is not run by default.
 DISTANT = produce(1, 4000)
 MANY_PARTITIONS = (produce(100, 1000), produce(1000, 1000))
-PRODUCE = (*GRID, DISTANT, *MANY_PARTITIONS)
+# Like a network disk. Its clusters are separate, because a process cannot shed the delay.
+SLOW_SYNCS = replace(produce(12, 64), name="slow-syncs", title="12 × 64 with 1 ms more per sync", sync_delay_ms=1)
+PRODUCE = (*GRID, DISTANT, *MANY_PARTITIONS, SLOW_SYNCS)
 READ = Case("read", "Reading from memory", Kind.READ)
 IDLE = Case("idle", "Memory of an idle node", Kind.IDLE)
 # An open loop through a Kafka client. Its value is the p99 of the time from when a record is due until its delivery.
 STEADY_RATE = 5000
 STEADY = Case("steady", f"{STEADY_RATE:,}/s over 100 partitions", Kind.STEADY, partitions=100)
 # In the order of a turn. Removing many partitions keeps the nodes busy, so those cases come last.
-CASES = (IDLE, *GRID, DISTANT, READ, STEADY, *MANY_PARTITIONS)
+CASES = (IDLE, *GRID, DISTANT, READ, STEADY, *MANY_PARTITIONS, SLOW_SYNCS)
+RECORD_BYTES = 1024
 # Fits the cache of a Highwater node.
 READ_MEGABYTES = 200
 
@@ -77,6 +82,7 @@ class Subject:
 MAJORITY = "Synced on two of three nodes"
 ALL, BETWEEN_NODES = "All connections", "Between nodes"
 NATIVE_CASES, KAFKA_CASES = (IDLE, *PRODUCE, READ), (*SATURATED, DISTANT, READ, STEADY)
+PEER_CASES = (IDLE, *GRID, SLOW_SYNCS)
 HIGHWATER = Subject("highwater", "highwater", "Highwater", MAJORITY, NATIVE_CASES, tls=ALL)
 OVER_TCP = Subject("tcp", "highwater", "Highwater, TCP client", MAJORITY, (READ,), tls=ALL)
 LISTENER = Subject("listener", "highwater", "Highwater, Kafka listener", MAJORITY, KAFKA_CASES, tls=BETWEEN_NODES)
@@ -85,19 +91,19 @@ BASELINE = Subject("baseline", "baseline", "Highwater, baseline", MAJORITY, NATI
 BASELINE_LISTENER = Subject("baseline-listener", "baseline", "Baseline, Kafka listener", MAJORITY, KAFKA_CASES, tls=BETWEEN_NODES)
 OWN_SUBJECTS = (HIGHWATER, OVER_TCP, LISTENER, ON_LOOPBACK, BASELINE, BASELINE_LISTENER)
 LISTENERS = (LISTENER, BASELINE_LISTENER)
-NATS = Subject("nats", "nats", "NATS", MAJORITY, (IDLE, *GRID, DISTANT), is_durable_peer=True)
-KAFKA = Subject("kafka", "kafka", "Kafka, no fsync", "Not durable: in the page cache of three nodes", KAFKA_CASES)
+NATS = Subject("nats", "nats", "NATS", MAJORITY, (*PEER_CASES, DISTANT), is_durable_peer=True)
+KAFKA = Subject("kafka", "kafka", "Kafka, no fsync", "Not durable: in the page cache of three nodes", (*KAFKA_CASES, *MANY_PARTITIONS))
 MINIMAL_TLS = Subject("minimal-tls", "minimal-tls", "Minimal replication, TLS", MAJORITY, GRID[:3], tls=ALL)
 # Not brokers: they only replicate and sync bytes, to estimate the machine's highest durable rate.
 MINIMAL = (Subject("minimal", "minimal", "Minimal replication, TCP", MAJORITY, GRID[:3]), MINIMAL_TLS)
 SUBJECTS = (
     *OWN_SUBJECTS,
     NATS,
-    Subject("kafka-fsync", "kafka", "Kafka, fsync", "Synced on all in-sync replicas, normally three", (IDLE, *GRID, STEADY), is_durable_peer=True),
-    Subject("rabbitmq", "rabbitmq", "RabbitMQ", MAJORITY, (IDLE, *GRID), is_durable_peer=True),
-    Subject("rocketmq", "rocketmq", "RocketMQ", "Synced on the master, and received by one of two replicas", (IDLE, *GRID), is_durable_peer=True),
+    Subject("kafka-fsync", "kafka", "Kafka, fsync", "Synced on all in-sync replicas, normally three", (*PEER_CASES, DISTANT, STEADY, *MANY_PARTITIONS), is_durable_peer=True),
+    Subject("rabbitmq", "rabbitmq", "RabbitMQ", MAJORITY, PEER_CASES, is_durable_peer=True),
+    Subject("rocketmq", "rocketmq", "RocketMQ", "Synced on the master, and received by one of two replicas", PEER_CASES, is_durable_peer=True),
     KAFKA,
-    Subject("artemis", "artemis", "Artemis, one node", "Not replicated: synced on its only node", (IDLE, *GRID)),
+    Subject("artemis", "artemis", "Artemis, one node", "Not replicated: synced on its only node", PEER_CASES),
     *MINIMAL,
 )
 DURABLE_PEERS = tuple(it for it in SUBJECTS if it.is_durable_peer)

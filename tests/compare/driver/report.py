@@ -64,7 +64,7 @@ def format_range(summary: Summary) -> str:
 
 def column_title(case: Case) -> str:
     if case.kind is Kind.PRODUCE:
-        return f"{case.partitions:,} × {case.inflight:,}"
+        return f"{case.partitions:,} × {case.inflight:,}" + f", syncs +{case.sync_delay_ms} ms" * (case.sync_delay_ms > 0)
     return case.title if case.kind is Kind.STEADY else f"{case.title}, {case.kind.value}"
 
 
@@ -166,7 +166,7 @@ def tables(results: Results) -> dict[str, Table]:
 def conditions(results: Results) -> str:
     rounds = "one round" if results.rounds == 1 else f"medians of {results.rounds} alternating rounds"
     sentences = [
-        f"One run of {results.minutes:.1f} minutes on {results.date}: {rounds} of {results.seconds} s,",
+        f"One run of {results.minutes:.1f} minutes on {results.date}: {rounds} of at least {results.seconds} s,",
         f"after {results.warm_up_seconds} s of warm-up for a cluster of JVMs. The machine: {results.machine}.",
     ]
     if results.busy_shares:

@@ -10,11 +10,13 @@ from contextlib import contextmanager
 from compare.driver import machine
 from compare.driver.brokers import Broker
 from compare.driver.commands import Failure
-from compare.driver.plan import IDLE, Case, Subject
+from compare.driver.plan import IDLE, MANY_PARTITIONS, Case, Subject
 from compare.driver.results import Results, Sample
 from harness import NotRun
 
 IDLE_SECONDS = 1
+# For a broker that deletes many partitions in the background.
+DELETION_SECONDS_MAX = 20
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 Job = tuple[Subject, Case]
@@ -22,6 +24,12 @@ Job = tuple[Subject, Case]
 
 def one_line(error: Exception) -> str:
     return " ".join(str(error).split())
+
+
+def check_delayed_syncs(case: Case, records: float, syncs: int) -> None:
+    """One sync can cover at most the records in flight. A broker with fewer makes them durable in another way."""
+    if syncs < records / case.inflight:
+        raise Failure(f"only {syncs} syncs were delayed for {records:,.0f} records, so the delay does not apply to this broker")
 
 
 class Progress:
@@ -34,10 +42,9 @@ class Progress:
 
 
 class Run:
-    def __init__(self, jobs: dict[Broker, list[Job]], results: Results) -> None:
-        self.jobs, self.results = jobs, results
+    def __init__(self, jobs: dict[Broker, list[Job]], results: Results, progress: Progress) -> None:
+        self.jobs, self.results, self.progress = jobs, results, progress
         self.brokers = list(jobs)
-        self.progress = Progress()
         # The client's options that were fastest in the first round.
         self.best_options: dict[Job, str] = {}
 
@@ -61,10 +68,11 @@ class Run:
                         self.take_turn(broker, f"round {number + 1} of {self.results.rounds}")
         finally:
             # A second signal must not interrupt the cleanup.
-            signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-            self.results.minutes = (time.monotonic() - measuring_since) / 60
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+            self.results.minutes += (time.monotonic() - measuring_since) / 60
             for broker in self.jobs:
                 broker.stop()
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def install(self, broker: Broker) -> None:
         self.progress(f"installing {broker.name}")
@@ -111,11 +119,11 @@ class Run:
             return
         self.progress(f"warming up {broker.name} for {seconds:.0f} s")
         deadline = time.monotonic() + seconds
-        for subject, case in itertools.cycle(self.loads(broker)):
+        for subject, case in itertools.cycle([it for it in self.loads(broker) if it[1] not in MANY_PARTITIONS] or self.loads(broker)):
             if time.monotonic() > deadline:
                 break
             try:
-                broker.measure(subject, case, 3, broker.client_options(subject, case)[0])
+                self.measure_once(broker, subject, case, 3, broker.client_options(subject, case)[0])
             except Failure as error:
                 self.progress(f"ignored during the warm-up: {one_line(error)}")
 
@@ -151,6 +159,16 @@ class Run:
     def measure(self, broker: Broker, subject: Subject, case: Case) -> Sample:
         known = self.best_options.get((subject, case))
         alternatives = broker.client_options(subject, case) if known is None else [known]
-        best = max((broker.measure(subject, case, self.results.seconds, it) for it in alternatives), key=lambda it: it.value)
+        best = max((self.measure_once(broker, subject, case, self.results.seconds, it) for it in alternatives), key=lambda it: it.value)
         self.best_options[subject, case] = best.options
         return best
+
+    def measure_once(self, broker: Broker, subject: Subject, case: Case, seconds: int, options: str) -> Sample:
+        timing = broker.timing(subject, case, seconds, options)
+        syncs_before = broker.delayed_syncs()
+        sample = broker.measure(subject, case, timing, options)
+        if case.sync_delay_ms:
+            check_delayed_syncs(case, sample.value * timing.seconds, broker.delayed_syncs() - syncs_before)
+        if case in MANY_PARTITIONS:
+            machine.wait_until_quiet(DELETION_SECONDS_MAX)
+        return sample

@@ -33,9 +33,9 @@ func createArtemis(servers []string) (topic, error) {
 	return t, nil
 }
 
-func (t *artemisTopic) send(sender int) error {
+func (t *artemisTopic) send(_, partition int) error {
 	message := &amqp.Message{Header: &amqp.MessageHeader{Durable: true, Priority: 4}, Data: [][]byte{value}}
-	return t.queues[sender%len(t.queues)].Send(ctx, message, nil)
+	return t.queues[partition].Send(ctx, message, nil)
 }
 
 func (t *artemisTopic) delete() error {

@@ -67,7 +67,7 @@ func fill(servers []string) error {
 		go func() {
 			for {
 				// The consumers of the open loop ignore keys below the number of partitions.
-				if err := t.send(sender % *partitions); err != nil {
+				if err := t.send(0, sender%*partitions); err != nil {
 					failed <- err
 				}
 			}
@@ -76,15 +76,15 @@ func fill(servers []string) error {
 	return <-failed
 }
 
-func newRecord(number int) *kgo.Record {
+func newRecord(number, partition int) *kgo.Record {
 	key := binary.BigEndian.AppendUint64(nil, uint64(number))
-	return &kgo.Record{Topic: name, Partition: int32(number % *partitions), Key: key, Value: value}
+	return &kgo.Record{Topic: name, Partition: int32(partition), Key: key, Value: value}
 }
 
-func (t *kafkaTopic) send(sender int) error {
+func (t *kafkaTopic) send(sender, partition int) error {
 	// `ProduceSync` would cut the linger time short.
 	done := make(chan error, 1)
-	t.client.Produce(ctx, newRecord(sender), func(_ *kgo.Record, err error) { done <- err })
+	t.client.Produce(ctx, newRecord(sender, partition), func(_ *kgo.Record, err error) { done <- err })
 	return <-done
 }
 
@@ -103,7 +103,7 @@ func (t *kafkaTopic) delete() error {
 func (t *kafkaTopic) writeAndRead() (map[string]float64, error) {
 	records := make([]*kgo.Record, *megabytes*1_000_000/len(value))
 	for number := range records {
-		records[number] = newRecord(number)
+		records[number] = newRecord(number, number%*partitions)
 	}
 	count := len(records)
 	if err := t.client.ProduceSync(ctx, records...).FirstErr(); err != nil {

@@ -1,7 +1,7 @@
-// The load for other brokers and for Highwater's Kafka listener. It runs the loops of `highwater bench produce` and
+// The load for other brokers and for Highwater's Kafka listener. It runs the loops of `highwater bench produce --spread` and
 // `highwater bench consume` on a temporary topic, and prints one JSON object with the same keys. Any error fails the run.
 // With -rate, it runs an open loop instead. It is also a node of the minimal replicator, the emulated network's switch,
-// and both ends of the TCP stream that measures the network.
+// both ends of the TCP stream that measures the network, and the parent that delays a node's syncs.
 package main
 
 import (
@@ -17,12 +17,13 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"time"
 )
 
 // The limit for everything but the measurement itself.
-const timeout = 60 * time.Second
+const timeout, timeoutPerPartition = 60 * time.Second, 120 * time.Millisecond
 
 var (
 	protocol   = flag.String("protocol", "", "kafka, nats, rabbitmq, rocketmq, artemis or minimal")
@@ -44,6 +45,9 @@ var (
 	sendStream    = flag.Bool("send-stream", false, "listen on -servers, and send one TCP stream")
 	receiveStream = flag.Bool("receive-stream", false, "measure the TCP stream from -servers")
 
+	syncDelay = flag.Duration("slow-syncs", 0, "run the program after the flags instead of the load, and add this to each of its syncs")
+	syncCount = flag.String("sync-count", "", "slow syncs: the file for the number of delayed syncs")
+
 	node              = flag.Int("node", -1, "minimal: run this node of -servers instead of the load; 0 is the leader")
 	certificate       = flag.String("certificate", "", "minimal: use TLS with the certificate and key in this file")
 	createCertificate = flag.Bool("create-certificate", false, "minimal: write the file of -certificate, and exit")
@@ -56,8 +60,8 @@ var (
 
 // A topic is what a broker has for a partitioned topic with a replica on each node.
 type topic interface {
-	// send returns when the broker has acknowledged one record. Senders are spread evenly over the partitions.
-	send(sender int) error
+	// send returns when the broker has acknowledged one record.
+	send(sender, partition int) error
 	delete() error
 }
 
@@ -80,6 +84,8 @@ func main() {
 	switch {
 	case *createCertificate:
 		err = writeCertificate(*certificate)
+	case *syncDelay > 0:
+		err = runWithSlowSyncs(flag.Args())
 	case *isSwitch:
 		err = serveSwitch(strings.Split(*serverList, ","))
 	case *sendStream:
@@ -91,7 +97,7 @@ func main() {
 	case *node >= 0:
 		err = serveMinimal(strings.Split(*serverList, ","), *node)
 	default:
-		time.AfterFunc(*warmUp+*duration+timeout, func() { log.Fatal("timed out waiting for the broker") })
+		time.AfterFunc(*warmUp+*duration+timeout+time.Duration(*partitions)*timeoutPerPartition, func() { log.Fatal("timed out waiting for the broker") })
 		err = run()
 	}
 	if err != nil {
@@ -126,17 +132,35 @@ func run() error {
 // produce runs the closed loop, and counts the acknowledgements that arrive between the warm-up and the end.
 func produce(topic topic) (map[string]float64, error) {
 	// The clock starts only when every partition has a leader.
-	if err := concurrently(*partitions, topic.send); err != nil {
+	if err := sendToEach(topic); err != nil {
 		return nil, err
 	}
 
 	start := time.Now().Add(*warmUp)
 	end := start.Add(*duration)
 	cpuAtStart, cpuAtEnd := cpuTimeAt(start), cpuTimeAt(end)
-	bySender := make([][]time.Duration, *inflight)
-	err := concurrently(*inflight, func(sender int) error {
+	latencies, err := runSenders(topic, *inflight, *partitions, start, end)
+	if err != nil {
+		return nil, err
+	}
+
+	result := map[string]float64{"acks_per_s": float64(len(latencies)) / duration.Seconds()}
+	if len(latencies) > 0 {
+		slices.Sort(latencies)
+		result["p50_ms"] = percentileMs(latencies, 50)
+		result["p99_ms"] = percentileMs(latencies, 99)
+		result["client_cpu_us_per_record"] = (<-cpuAtEnd - <-cpuAtStart).Seconds() * 1e6 / float64(len(latencies))
+	}
+	return result, nil
+}
+
+// runSenders gives each record the next partition, whichever sender has it, and returns the latencies after `start`.
+func runSenders(topic topic, senders, partitions int, start, end time.Time) ([]time.Duration, error) {
+	var records atomic.Int64
+	bySender := make([][]time.Duration, senders)
+	err := concurrently(senders, func(sender int) error {
 		for sent := time.Now(); sent.Before(end); {
-			if err := topic.send(sender); err != nil {
+			if err := topic.send(sender, int(records.Add(1)-1)%partitions); err != nil {
 				return err
 			}
 			now := time.Now()
@@ -147,19 +171,12 @@ func produce(topic topic) (map[string]float64, error) {
 		}
 		return nil
 	})
-	if err != nil {
-		return nil, err
-	}
+	return slices.Concat(bySender...), err
+}
 
-	latencies := slices.Concat(bySender...)
-	result := map[string]float64{"acks_per_s": float64(len(latencies)) / duration.Seconds()}
-	if len(latencies) > 0 {
-		slices.Sort(latencies)
-		result["p50_ms"] = percentileMs(latencies, 50)
-		result["p99_ms"] = percentileMs(latencies, 99)
-		result["client_cpu_us_per_record"] = (<-cpuAtEnd - <-cpuAtStart).Seconds() * 1e6 / float64(len(latencies))
-	}
-	return result, nil
+// sendToEach sends one record to each partition.
+func sendToEach(topic topic) error {
+	return concurrently(*partitions, func(partition int) error { return topic.send(partition, partition) })
 }
 
 func percentileMs(sorted []time.Duration, percent int) float64 {

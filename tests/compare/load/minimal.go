@@ -33,7 +33,7 @@ func createMinimal(servers []string) (topic, error) {
 	return minimalTopic{client}, nil
 }
 
-func (t minimalTopic) send(sender int) error { return t.client.Send(sender, value) }
+func (t minimalTopic) send(sender, _ int) error { return t.client.Send(sender, value) }
 
 func (t minimalTopic) delete() error { return nil }
 

@@ -49,8 +49,8 @@ func createNATS(servers []string) (topic, error) {
 	})
 }
 
-func (t natsTopic) send(sender int) error {
-	stream := t[sender%len(t)]
+func (t natsTopic) send(_, partition int) error {
+	stream := t[partition]
 	ack, err := stream.leader.PublishAsync(stream.name, value)
 	if err != nil {
 		return err

@@ -41,8 +41,8 @@ func createRabbitMQ(servers []string) (topic, error) {
 	})
 }
 
-func (t rabbitTopic) send(sender int) error {
-	queue := t[sender%len(t)]
+func (t rabbitTopic) send(_, partition int) error {
+	queue := t[partition]
 	message := amqp.Publishing{DeliveryMode: amqp.Persistent, Body: value}
 	confirmation, err := queue.channel.PublishWithDeferredConfirm("", queue.name, false, false, message)
 	if err == nil && !confirmation.Wait() {

@@ -45,9 +45,9 @@ func createRocketMQ(servers []string) (topic, error) {
 		"writeQueueNums", queues, "perm", "6", "topicFilterType", "SINGLE_TAG", "order", "false")
 }
 
-func (t *rocketTopic) send(sender int) error {
+func (t *rocketTopic) send(_, partition int) error {
 	// Producer group, topic, default topic and its queues, queue, system flags, time of birth, flags and properties.
-	return t.request(sendMessage, value, "a", "compare", "b", name, "c", "TBW102", "d", "4", "e", strconv.Itoa(sender%*partitions),
+	return t.request(sendMessage, value, "a", "compare", "b", name, "c", "TBW102", "d", "4", "e", strconv.Itoa(partition),
 		"f", "0", "g", strconv.FormatInt(time.Now().UnixMilli(), 10), "h", "0", "i", "WAIT\x01true\x02")
 }
 

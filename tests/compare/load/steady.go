@@ -78,7 +78,7 @@ func (t *kafkaTopic) steady() (map[string]float64, error) {
 		defer client.Close()
 		// The clock starts only when every producer knows every leader.
 		producers[index] = &kafkaTopic{t.servers, client}
-		if err := concurrently(*partitions, producers[index].send); err != nil {
+		if err := sendToEach(producers[index]); err != nil {
 			return nil, err
 		}
 	}
@@ -143,8 +143,7 @@ func produceOnSchedule(producer *kgo.Client, plan *schedule, first int) {
 	for number := first; number < len(plan.delays); number += steadyClients {
 		time.Sleep(time.Until(plan.due(number)))
 		// The key is the record's number, counted after those of the partitions' first records.
-		record := newRecord(*partitions + number)
-		record.Partition = rand.Int32N(int32(*partitions))
+		record := newRecord(*partitions+number, rand.IntN(*partitions))
 		producer.Produce(ctx, record, func(_ *kgo.Record, err error) {
 			// An acknowledgement can arrive after the last delivery.
 			if err != nil && !errors.Is(err, kgo.ErrClientClosed) {

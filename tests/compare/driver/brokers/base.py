@@ -15,7 +15,7 @@ from typing import Any
 from compare.driver import machine
 from compare.driver.commands import Command, Failure, execute
 from compare.driver.network import LOOPBACK, NODES, Host, Network
-from compare.driver.plan import READ_MEGABYTES, STEADY_RATE, Case, Kind, Subject
+from compare.driver.plan import MANY_PARTITIONS, READ_MEGABYTES, STEADY_RATE, Case, Kind, Subject
 from compare.driver.results import Sample
 from harness import free_ports, wait_until
 from harness.programs import Process
@@ -34,6 +34,16 @@ class Setup:
     # The time of one sync of the disk.
     sync_seconds: float
     network: Network = LOOPBACK
+    # Added to each sync of a node. `sync_seconds` includes it.
+    sync_delay_ms: int = 0
+    # Whether Highwater's measurements are lengthened until they include the recycling of its WAL.
+    includes_recycling: bool = True
+
+
+@dataclass(frozen=True)
+class Timing:
+    warm_up_seconds: float
+    seconds: int
 
 
 def find(pattern: str, text: str) -> str:
@@ -84,6 +94,8 @@ class Broker(ABC):
         return self.addresses(0)
 
     def spawn(self, name: str, node: int, command: Command, env: dict[str, str] | None = None) -> None:
+        if delay := self.setup.sync_delay_ms:
+            command = [self.setup.work / "load", f"-slow-syncs={delay}ms", f"-sync-count={self.data / name}.syncs", *command]
         self.spawn_on(self.hosts[node], name, command, env)
 
     def spawn_on(self, host: Host, name: str, command: Command, env: dict[str, str] | None) -> Path:
@@ -150,6 +162,9 @@ class Broker(ABC):
     def wait_until_writable(self) -> None:
         self.wait_until_success("the first acknowledgement", lambda: self.load(["-duration=1ms"]))
 
+    def delayed_syncs(self) -> int:
+        return sum(int(it.read_text() or 0) for it in self.data.glob("*.syncs"))
+
     def idle_megabytes(self) -> float:
         """Returns the resident memory of the largest process."""
         return max(map(machine.resident_megabytes, self.pids()), default=0)
@@ -164,13 +179,19 @@ class Broker(ABC):
     def load(self, arguments: list[str]) -> str:
         return execute(self.load_command(arguments), prefix=self.setup.network.client.prefix)
 
-    def measure(self, subject: Subject, case: Case, seconds: int, options: str) -> Sample:
-        arguments = [f"-partitions={case.partitions}", f"-inflight={case.inflight}", "-warm=500ms", f"-duration={seconds}s"]
-        if case.kind is Kind.READ:
-            arguments = [f"-read={READ_MEGABYTES}"]
+    def timing(self, subject: Subject, case: Case, seconds: int, options: str) -> Timing:
+        """Returns the lengths for a round of at least `seconds`."""
         if case.kind is Kind.STEADY:
             # A p99 needs more time than a rate.
-            arguments = [f"-partitions={case.partitions}", f"-rate={STEADY_RATE}", "-warm=3s", f"-duration={3 * seconds}s"]
+            return Timing(3, 2 * seconds)
+        # Many partitions take longer to elect their leaders, and their acknowledgements come in bursts.
+        return Timing(3, 2 * seconds) if case in MANY_PARTITIONS else Timing(0.5, seconds)
+
+    def measure(self, subject: Subject, case: Case, timing: Timing, options: str) -> Sample:
+        load = f"-rate={STEADY_RATE}" if case.kind is Kind.STEADY else f"-inflight={case.inflight}"
+        arguments = [f"-partitions={case.partitions}", load, f"-warm={timing.warm_up_seconds}s", f"-duration={timing.seconds}s"]
+        if case.kind is Kind.READ:
+            arguments = [f"-read={READ_MEGABYTES}"]
         return to_sample(subject, case, self.load(arguments + options.split()), options)
 
 

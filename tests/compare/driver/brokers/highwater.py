@@ -1,18 +1,23 @@
 """Three nodes of `highwater serve` with default settings. The native client is `highwater bench` of the same binary."""
 import hashlib
+import math
 from pathlib import Path
 
 from compare.driver.commands import Command, Failure, execute
 from compare.driver.network import NODES
-from compare.driver.plan import LISTENERS, MANY_PARTITIONS, OVER_TCP, READ_MEGABYTES, Case, Kind, Subject
+from compare.driver.plan import LISTENERS, OVER_TCP, READ_MEGABYTES, RECORD_BYTES, STEADY_RATE, Case, Kind, Subject
 from compare.driver.results import Sample
 from harness import NotRun
 
-from .base import TIMEOUT_SECONDS, Broker, Setup, to_sample
+from .base import TIMEOUT_SECONDS, Broker, Setup, Timing, to_sample
 from .kafka import linger_options
 
 # Offsets from the broker's first port. The Kafka listeners have none.
 NATIVE, PEER, CONTROL = 10, 20, 30
+# The default of `log.wal_file_bytes`. Recycling begins with the third file.
+WAL_FILE_BYTES, FRAME_BYTES_MIN = 64 << 20, 4096
+# Bounds a case on a slow link or disk, which then ends before recycling begins.
+FILE_SECONDS_MAX = 30
 CONFIG = """cluster = {{ name = "highwater", seeds = [{seeds}] }}
 node = {{ id = {id}, data_dir = "node{id}", peer_bind = "{peer}", control_bind = "{control}"{settings} }}
 listener = [
@@ -30,9 +35,13 @@ class Highwater(Broker):
     # Further keys of `node`, each after a comma.
     node_settings = ""
 
-    def __init__(self, name: str, setup: Setup, binary: Path) -> None:
+    def __init__(self, name: str, setup: Setup, binary: Path, fallback_client: Path | None = None) -> None:
         super().__init__(name, setup)
         self.binary = binary
+        # Spreads the records for a binary that is too old to do so.
+        self.fallback_client = fallback_client
+        # Records per second, from a short trial.
+        self.rates: dict[tuple[Subject, Case], float] = {}
         # The user's own profiles must not apply.
         self.env = {"XDG_CONFIG_HOME": str(self.data)}
 
@@ -67,16 +76,35 @@ class Highwater(Broker):
         url = f"highwater://{','.join(self.addresses(NATIVE))}?ca=certs/ca.pem{url_options}"
         return [client, "--cluster", url, "-o", "json", *arguments.split()]
 
-    def run_client(self, arguments: str, url_options: str = "", seconds: int = 0) -> str:
-        command = self.client_command(self.binary, arguments, url_options)
+    def run_client(self, arguments: str, url_options: str = "", seconds: int = 0, client: Path | None = None) -> str:
+        command = self.client_command(client or self.binary, arguments, url_options)
         return execute(command, self.env, self.data, seconds + TIMEOUT_SECONDS, self.setup.network.client.prefix)
 
     def client_options(self, subject: Subject, case: Case) -> list[str]:
         return linger_options(case) if subject in LISTENERS else [""]
 
-    def measure(self, subject: Subject, case: Case, seconds: int, options: str) -> Sample:
+    def timing(self, subject: Subject, case: Case, seconds: int, options: str) -> Timing:
+        """Warms up until the recycler works on the case's own entries, and measures at least one of its cycles."""
+        least = super().timing(subject, case, seconds, options)
+        if case.kind is Kind.READ or not self.setup.includes_recycling:
+            return least
+        if (subject, case) not in self.rates:
+            self.rates[subject, case] = STEADY_RATE if case.kind is Kind.STEADY else self.measure(subject, case, least, options).value
+
+        # A lone record has a frame to itself.
+        record_bytes = FRAME_BYTES_MIN if case.kind is Kind.PRODUCE and case.inflight == 1 else RECORD_BYTES
+        file_seconds = min(WAL_FILE_BYTES / max(1, self.rates[subject, case] * record_bytes), FILE_SECONDS_MAX)
+        return Timing(max(least.warm_up_seconds, 2 * file_seconds), max(least.seconds, math.ceil(file_seconds)))
+
+    def spreading_client(self) -> Path:
+        for client in filter(None, (self.binary, self.fallback_client)):
+            if "--spread" in execute([client, "bench", "produce", "--help"]):
+                return client
+        raise NotRun("this binary has no `bench produce --spread`; it can be the --baseline of one that has")
+
+    def measure(self, subject: Subject, case: Case, timing: Timing, options: str) -> Sample:
         if subject in LISTENERS:
-            return super().measure(subject, case, seconds, options)
+            return super().measure(subject, case, timing, options)
 
         url_options = "&transport=tcp" if subject == OVER_TCP else ""
         if url_options:
@@ -85,9 +113,10 @@ class Highwater(Broker):
             except Failure as error:
                 raise NotRun(f"this binary does not connect over TCP: {error}") from None
 
-        # Many partitions take longer to elect their leaders, and their acknowledgements come in bursts.
-        warm_up, seconds = (3, 2 * seconds) if case in MANY_PARTITIONS else (1, seconds)
-        arguments = f"produce --partitions {case.partitions} --inflight {case.inflight} --warm {warm_up} --seconds {seconds}"
+        client, warm_up = self.binary, math.ceil(timing.warm_up_seconds)
+        arguments = f"produce --partitions {case.partitions} --inflight {case.inflight} --warm {warm_up} --seconds {timing.seconds}"
         if case.kind is Kind.READ:
             arguments = f"consume --megabytes {READ_MEGABYTES}"
-        return to_sample(subject, case, self.run_client(f"bench {arguments}", url_options, seconds))
+        elif case.partitions > 1:
+            client, arguments = self.spreading_client(), f"{arguments} --spread"
+        return to_sample(subject, case, self.run_client(f"bench {arguments}", url_options, warm_up + timing.seconds, client))

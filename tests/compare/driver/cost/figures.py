@@ -5,9 +5,9 @@ from math import sqrt
 from statistics import stdev
 
 from compare.driver.cost.cases import Load
+from compare.driver.plan import RECORD_BYTES
 from compare.driver.report import ABSENT, text_table
 
-RECORD_BYTES = 1024
 THREADS_SHOWN = 10
 
 

@@ -1,8 +1,8 @@
 """The command line of `tests/compare/cost`.
 
 Both clusters run at the same time, and are measured over the same windows, so a change in the machine's speed affects
-both alike. On shared cores, the scheduler can favour one for seconds. With `--pin` each has half of the cores, and they
-swap several times a second, because one core may be slower than another.
+both alike. On shared cores, the scheduler can favour one for seconds. So each has half of the cores, and they swap several
+times a second, because one core may be slower than another.
 """
 import argparse
 import json
@@ -10,8 +10,9 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import asdict
 from pathlib import Path
 
@@ -56,12 +57,11 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--wal-mb", type=at_least(0), default=250, metavar="N", help="WAL that each node writes before the first window; default: %(default)s")
     parser.add_argument("--windows", type=at_least(1), default=6, metavar="N", help="default: %(default)s")
     parser.add_argument("--seconds", type=at_least(1), default=15, metavar="N", help="length of each window; default: %(default)s")
-    parser.add_argument("--pin", action="store_true", help="give each side half of the cores, and swap the halves four times a second")
+    parser.add_argument("--shared-cores", action="store_true", help="noisier, but includes wake-ups between all cores; default: the sides swap halves of the cores")
     parser.add_argument("--loopback", action="store_true", help="run everything on loopback instead of in network namespaces")
     parser.add_argument("-o", "--output", choices=["table", "json"], default="table", help="default: %(default)s")
     args = parser.parse_args(arguments)
-    if args.pin and len(os.sched_getaffinity(0)) < 2:
-        parser.error("--pin needs two cores")
+    args.pin = not args.shared_cores and len(os.sched_getaffinity(0)) > 1
     args.baseline = args.baseline or args.binary
     return args
 
@@ -110,6 +110,18 @@ def follow(sides: list[Side], seconds: int, is_pinned: bool) -> None:
             side.wals[0].poll()
 
 
+@contextmanager
+def high_priority() -> Iterator[None]:
+    """Waiting for a core would make the two sides' windows differ. Only root is allowed to avoid that."""
+    usual = os.getpriority(os.PRIO_PROCESS, 0)
+    with suppress(PermissionError):
+        os.setpriority(os.PRIO_PROCESS, 0, min(usual, -15))
+    try:
+        yield
+    finally:
+        os.setpriority(os.PRIO_PROCESS, 0, usual)
+
+
 def measure(args: argparse.Namespace, load: Load, sides: list[Side], progress: Progress) -> figures.Comparison:
     progress(f"{load.name}: starting both clusters")
     for side in sides:
@@ -119,9 +131,9 @@ def measure(args: argparse.Namespace, load: Load, sides: list[Side], progress: P
     for side in sides:
         side.start_filling()
     fill(sides, args.wal_mb, progress)
-    follow(sides, SETTLE_SECONDS, args.pin)
 
-    with ThreadPoolExecutor(len(sides)) as pool:
+    with high_priority(), ThreadPoolExecutor(len(sides)) as pool:
+        follow(sides, SETTLE_SECONDS, args.pin)
         build, baseline = ([it] for it in pool.map(Side.usage, sides))
         for number in range(1, args.windows + 1):
             follow(sides, args.seconds, args.pin)
@@ -157,7 +169,8 @@ def main() -> int:
         if args.output == "table":
             for name, (binary, env) in builds.items():
                 print(f"{name.capitalize()}:", *(f"{key}={value}" for key, value in env.items()), binary)
-            print(network.describe(networks[0].link), f"{args.windows} windows of {args.seconds} s after {args.wal_mb} MB of WAL; ± is two standard errors.", sep="\n")
+            print(network.describe(networks[0].link), "The sides swap halves of the cores." if args.pin else "The sides share all cores.")
+            print(f"Windows: {args.windows} of {args.seconds} s, after {args.wal_mb} MB of WAL. ± is two standard errors of their ratios.")
 
         for load in dict.fromkeys(it for name in args.cases for it in BY_NAME[name]):
             sides = [

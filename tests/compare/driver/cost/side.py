@@ -125,11 +125,11 @@ class Side(Highwater):
     def usage(self) -> Usage:
         pids = [self.processes[self.home / f"node{node}.log"].pid for node in NODES]
         wal = self.wals[0]
-        # The slow steps come first, so that the counts and the CPU times are of nearly the same moment.
-        threads = {(node + 1, *thread): seconds for node in NODES for thread, seconds in machine.thread_cpu_seconds(pids[node]).items()}
-        wal.poll()
-        counters = self.counters()
-        wal.poll()
-        node_cpu = sum(map(machine.cpu_seconds, pids))
-        client_cpu = sum(machine.cpu_seconds(it.pid) for it in self.clients)
-        return Usage(time.monotonic(), node_cpu, client_cpu, wal.entries, wal.written_bytes, counters, threads, max(map(machine.resident_megabytes, pids)))
+        with ThreadPoolExecutor(1) as pool:
+            # A busy node responds late, which must not move the end of its window.
+            counters = pool.submit(self.counters)
+            wal.poll()
+            now, node_cpu = time.monotonic(), sum(map(machine.cpu_seconds, pids))
+            client_cpu = sum(machine.cpu_seconds(it.pid) for it in self.clients)
+            threads = {(node + 1, *thread): seconds for node in NODES for thread, seconds in machine.thread_cpu_seconds(pids[node]).items()}
+        return Usage(now, node_cpu, client_cpu, wal.entries, wal.written_bytes, counters.result(), threads, max(map(machine.resident_megabytes, pids)))

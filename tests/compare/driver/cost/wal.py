@@ -9,7 +9,7 @@ HEADER, DESCRIPTOR = struct.Struct("<4s4xQ4xIQ"), struct.Struct("<QQQQ4xB3x")
 MAGIC, ENTRIES = b"HWWF", 1
 # The header's CRC and the footer.
 TRAILER_BYTES = 24
-BLOCK_BYTES, READ_BYTES, BUFFER_BYTES = 4096, 256 << 10, 16 << 20
+BLOCK_BYTES, READ_BYTES, BUFFER_BYTES = 4096, 64 << 10, 16 << 20
 
 
 def round_up(size: int) -> int:

@@ -28,6 +28,7 @@ mod doctor;
 mod filter;
 mod generate;
 mod group;
+mod huge_pages;
 mod log_filter;
 mod login;
 mod logs;
@@ -256,6 +257,7 @@ pub fn command() -> clap::Command {
 
 /// Runs the command line; the exit code is 0 on success, 1 on failure, 2 for a usage error.
 pub fn main() -> ExitCode {
+    huge_pages::forbid();
     run(std::env::args_os())
 }
 

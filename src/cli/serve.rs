@@ -145,6 +145,7 @@ fn run_node(args: &Args, format: OutputFormat) -> anyhow::Result<ExitCode> {
                 shut_down(&node, second_signal).await
             }
             _ = stop.recv() => node.stop().await,
+            () = super::huge_pages::regulate(&node) => unreachable!("it never returns"),
             () = wait_for_pipe_close(supervisor_pipe) => {
                 tracing::warn!("supervisor exited; stopping the node");
                 node.stop().await

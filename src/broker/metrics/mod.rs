@@ -49,6 +49,7 @@ pub use labels::{
 };
 pub use mirrors::{MirrorLabel, MirrorMetrics, MirroredTopicLabels};
 pub use paths::PathMetrics;
+pub use process::memory_used_and_limit;
 pub use queues::{QueueLabels, QueueMetrics, QueueSample};
 pub use requests::{RequestClass, RequestMetrics, RequestProtocol};
 pub use sampled::SampledGauges;

@@ -63,13 +63,21 @@ impl Collector for ProcessCollector {
 /// Measures the memory of the process, and the file system of `data_dir`.
 pub(super) fn measure_resources(data_dir: &Path) -> NodeResources {
     let disk = rustix::fs::statvfs(data_dir).ok();
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     construct!(NodeResources {
         disk_bytes: disk.as_ref().map(|disk| disk.f_blocks.saturating_mul(disk.f_frsize)),
         disk_free_bytes: disk.as_ref().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
-        memory_bytes: find_number(&status, "VmRSS:").map(|kib| kib * 1_024),
+        memory_bytes: resident_bytes(),
         memory_limit_bytes: *MEMORY_LIMIT,
     })
+}
+
+/// Returns the resident memory of the process, and the memory of its cgroup or machine, in bytes.
+pub fn memory_used_and_limit() -> Option<(u64, u64)> {
+    resident_bytes().zip(*MEMORY_LIMIT)
+}
+
+fn resident_bytes() -> Option<u64> {
+    find_number(&fs::read_to_string("/proc/self/status").ok()?, "VmRSS:").map(|kib| kib * 1_024)
 }
 
 /// Finds the number that follows `name` at the start of a line.

@@ -4,7 +4,7 @@
 
 use crate::env::Env;
 use futures_util::{FutureExt as _, future::BoxFuture};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::{collections::VecDeque, io, panic::AssertUnwindSafe, sync::Arc};
 use tokio::sync::oneshot;
 
@@ -41,48 +41,44 @@ impl ThreadPool {
         Ok(self)
     }
 
-    /// Queues `work` at once. It is done even if the returned future is dropped.
+    /// Queues `work` at once. It is done even if the returned future is dropped, unless the pool has no thread and the
+    /// system refuses one: the future then does the work itself.
     pub(super) fn run<T, F>(&self, work: F) -> impl Future<Output = io::Result<T>> + use<T, F>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
         let (sender, output) = oneshot::channel();
-        let submitted = self.submit(Box::pin(async move {
+        let refused = self.submit(Box::pin(async move {
             // The work is dropped before its output is sent, since it may hold the data directory's lock.
             if let Ok(output) = AssertUnwindSafe(async move { Box::pin(work).await }).catch_unwind().await {
                 let _ = sender.send(output);
             }
         }));
         async {
-            submitted?;
+            for job in refused {
+                job.await;
+            }
             output.await.map_err(|_| io::Error::other("a storage thread panicked"))
         }
     }
 
-    fn submit(&self, mut job: Job) -> io::Result<()> {
+    /// Returns the jobs that no thread will run.
+    fn submit(&self, mut job: Job) -> VecDeque<Job> {
         let mut state = self.state.lock();
         while let Some(thread) = state.idle.pop() {
             match thread.send(job) {
-                Ok(()) => return Ok(()),
+                Ok(()) => return VecDeque::new(),
                 Err(returned) => job = returned,
             }
         }
         state.queue.push_back(job);
-        if state.threads == self.threads_max {
-            return Ok(());
+        if state.threads < self.threads_max {
+            state.threads += 1;
+            let is_spawned = MutexGuard::unlocked(&mut state, || self.spawn_thread().is_ok());
+            state.threads -= usize::from(!is_spawned);
         }
-        state.threads += 1;
-        drop(state);
-
-        let Err(error) = self.spawn_thread() else { return Ok(()) };
-        let mut state = self.state.lock();
-        state.threads -= 1;
-        if state.threads > 0 {
-            return Ok(());
-        }
-        state.queue.clear();
-        Err(error)
+        if state.threads == 0 { std::mem::take(&mut state.queue) } else { VecDeque::new() }
     }
 
     fn spawn_thread(&self) -> io::Result<()> {
@@ -131,6 +127,12 @@ mod tests {
         let wait = |barrier: Arc<Barrier>| pool.run(async move { barrier.wait().await });
         try_join_all(std::iter::repeat_n(barrier, 9).map(wait)).await.unwrap();
         assert_eq!(pool.state.lock().threads, 3);
+    }
+
+    #[tokio::test]
+    async fn job_runs_on_the_calling_thread_when_the_pool_gets_no_thread() {
+        let thread = ThreadPool::new(&Env::real(), "test-pool", 0).run(async { std::thread::current().id() });
+        assert_eq!(thread.await.unwrap(), std::thread::current().id());
     }
 
     #[tokio::test]

@@ -11,6 +11,7 @@ mod real;
 mod tests;
 
 pub(crate) use fd_retry::FdRetryDisk;
+pub(crate) use limits::files_limit;
 pub use limits::raise_files_limit;
 pub use real::RealDisk;
 

@@ -18,6 +18,11 @@ pub fn raise_files_limit() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
+/// Returns this process's limit of open files; `None` if it has none.
+pub(crate) fn files_limit() -> Option<u64> {
+    rustix::process::getrlimit(rustix::process::Resource::Nofile).current
+}
+
 /// Does nothing: this platform has no limit of open files to raise.
 #[cfg(not(unix))]
 pub fn raise_files_limit() -> Option<u64> {

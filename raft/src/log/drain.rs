@@ -19,7 +19,7 @@ use super::{
     record::Record,
     segment,
     segment_writer::{Move, move_to_segments},
-    staging::StagedWrites,
+    staging::{StagedWrites, groups_per_sync},
     state::{EntryLocation, GroupState, SharedGroupState},
 };
 use crate::{clock, disk::BLOCK, observe};
@@ -148,11 +148,14 @@ pub(super) async fn move_and_checkpoint(
     let candidates = groups.into_iter().zip(candidates).filter_map(|(shared, candidate)| Some((shared, candidate?)));
     let saved: Vec<_> = candidates.filter(should_save).collect();
 
-    let mut staged = StagedWrites::default();
-    for (shared, candidate) in &saved {
-        stage_restart_checkpoint(context, shared.owner, candidate, &mut staged).await?;
+    // A checkpoint takes one file.
+    for saved in saved.chunks(4 * groups_per_sync(context)) {
+        let mut staged = StagedWrites::default();
+        for (shared, candidate) in saved {
+            stage_restart_checkpoint(context, shared.owner, candidate, &mut staged).await?;
+        }
+        staged.commit(context).await?;
     }
-    staged.commit(context).await?;
     for (shared, candidate) in saved {
         let mut state = shared.state();
         if is_newer(&state, &candidate) {

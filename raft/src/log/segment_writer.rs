@@ -26,7 +26,7 @@ use super::{
     reference_table,
     references::ReferenceList,
     segment::{self, PayloadRef, SEGMENT_HEADER_LEN, Segment, SegmentRange},
-    staging::StagedWrites,
+    staging::{StagedWrites, groups_per_sync},
     state::{EntryLocation, EntrySlot, GroupState, SharedGroupState},
 };
 use crate::{Payload, clock, disk::BLOCK};
@@ -49,8 +49,6 @@ const FRAMES_PER_SLOW_WRITE: u64 = 3;
 const REFERENCE_BYTES: usize = 128;
 /// Size from which a write bypasses the page cache. Smaller ones are left to the sync, which issues many at a time.
 const DIRECT_WRITE_BYTES_MIN: usize = 16 << 10;
-/// Number of groups that share a sync. Each keeps up to four files open until then.
-const GROUPS_PER_SYNC_MAX: usize = 128;
 
 /// A group, and the index below which its applied entries are to be moved.
 pub(super) type Move = (Arc<SharedGroupState>, u64);
@@ -130,13 +128,14 @@ pub(super) async fn move_to_segments(core: &DirectoryCore, moves: &[Move]) -> io
 pub(super) async fn write_to_segments(context: &Arc<DirectoryContext>, moves: &[Move]) -> io::Result<()> {
     let shareable_files = context.shareable_files().await?;
     let mut remaining: VecDeque<&Move> = moves.iter().collect();
+    let unsynced_max = groups_per_sync(context);
     // Each group has at most one write that is not durable.
     let mut unsynced: Vec<(&Move, Written)> = Vec::new();
     while !remaining.is_empty() {
         let is_urgent = context.files.totals().0 >= context.options.wal_files_max;
         let bytes_max = batch_bytes_max(context).max(if is_urgent { URGENT_WRITE_BYTES_MAX } else { 0 });
         // A write checks for space before it takes any.
-        let groups_max = if context.is_short_of_space() { 1 } else { GROUPS_PER_SYNC_MAX - unsynced.len() };
+        let groups_max = if context.is_short_of_space() { 1 } else { unsynced_max - unsynced.len() };
         let started = clock::now();
 
         let mut writes = Vec::new();
@@ -163,7 +162,7 @@ pub(super) async fn write_to_segments(context: &Arc<DirectoryContext>, moves: &[
 
         // A sync has to write what the page cache holds, and the WAL's next sync may wait for that.
         let cached_bytes: usize = unsynced.iter().map(|(_, written)| written.cached_bytes).sum();
-        let is_full = cached_bytes >= bytes_max || unsynced.len() == GROUPS_PER_SYNC_MAX;
+        let is_full = cached_bytes >= bytes_max || unsynced.len() == unsynced_max;
         if is_full || remaining.is_empty() || !errors.is_empty() {
             let mut staged = StagedWrites::default();
             unsynced.iter_mut().for_each(|(_, written)| staged.append(std::mem::take(&mut written.staged)));

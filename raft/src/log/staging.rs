@@ -4,7 +4,10 @@ use super::{
     context::DirectoryContext,
     io::{TEMPORARY_SUFFIX, is_out_of_space, write_temporary},
 };
-use crate::{disk::File, observe};
+use crate::{
+    disk::{File, files_limit},
+    observe,
+};
 use bytes::Bytes;
 use highwater_util::StorageBug;
 use std::{collections::BTreeSet, io, sync::Arc};
@@ -15,6 +18,22 @@ const SHARED_SYNC_FILES_MIN: usize = 32;
 const SIMULATED_SHARED_SYNC_FILES_MIN: usize = 4;
 /// The same while syncs are slow, or the WAL is over its limit.
 const URGENT_SHARED_SYNC_FILES_MIN: usize = 2;
+
+/// Number of groups that share a sync.
+const GROUPS_PER_SYNC_MAX: usize = 128;
+/// Part of the limit of open files for each of those, which keeps up to four open until then. The recycler would wait for
+/// ever for a file descriptor if it held all itself.
+const FILES_PER_GROUP: u64 = 16;
+
+/// Returns the number of groups whose writes may be staged together.
+pub(super) fn groups_per_sync(context: &DirectoryContext) -> usize {
+    groups_within(files_limit().filter(|_| !context.env.is_simulated()))
+}
+
+fn groups_within(files_limit: Option<u64>) -> usize {
+    let groups = files_limit.and_then(|files| usize::try_from(files / FILES_PER_GROUP).ok());
+    groups.map_or(GROUPS_PER_SYNC_MAX, |groups| groups.clamp(1, GROUPS_PER_SYNC_MAX))
+}
 
 /// Writes that are not durable yet.
 #[derive(Default)]
@@ -102,5 +121,15 @@ async fn sync_all_if_cheaper(context: &DirectoryContext, count: usize) -> io::Re
     match context.disk.sync_all().await {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Ok(false),
         other => other.map(|()| true).inspect(|_| observe::reached("groups shared a sync")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn staged_writes_take_at_most_a_quarter_of_the_file_descriptors() {
+        assert_eq!([Some(8), Some(256), Some(1_024), Some(1 << 20), None].map(groups_within), [1, 16, 64, 128, 128]);
     }
 }

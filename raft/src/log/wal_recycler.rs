@@ -30,7 +30,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Number of groups that are moved to segments together. Each keeps a file open for its checkpoint.
+/// Number of groups that are moved to segments together.
 const GROUPS_PER_MOVE: usize = 256;
 /// Number of attempts to carry the entries of a WAL file forward; after them the file stays until the next `Retire` job.
 const FILE_DRAIN_ATTEMPTS_MAX: usize = 4;

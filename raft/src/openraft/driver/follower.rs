@@ -73,7 +73,12 @@ impl ElectionDriver {
             attempts: 0,
         });
         if election.term != role.term {
-            (election.term, election.has_rival, election.rank_delay_start) = (role.term, has_rival, now);
+            let offset = if campaigning {
+                retry_offset(shared.replica, role.term, shared.options.timing.rank_step)
+            } else {
+                Duration::ZERO
+            };
+            (election.term, election.has_rival, election.rank_delay_start) = (role.term, has_rival, now + offset);
         }
         if now >= election.leaderless_since + backstop && !std::mem::replace(&mut election.is_overdue, true) {
             tracing::warn!(raft_group = %shared.log.name(), term = role.term, "Raft group has no leader");
@@ -209,6 +214,13 @@ impl ElectionDriver {
     }
 }
 
+/// Returns a delay below half a `rank_step` for a candidate's next campaign. Voters that disagree about whose disk is slow
+/// can have the same rank, and would split the vote again in each term.
+fn retry_offset(replica: ReplicaId, term: u64, rank_step: Duration) -> Duration {
+    let random = crate::env::splitmix(&mut (replica.0.rotate_left(32) ^ term));
+    rank_step * u32::try_from(random >> 56).unwrap_or(0) / 512
+}
+
 /// Counts the live voters that campaign before `replica`. The order is that of replica ids, rotated by the group id.
 fn campaign_rank(
     group: GroupId,
@@ -281,5 +293,14 @@ mod tests {
         let members = (1..=3).map(|id| (ReplicaId(id), voter(id))).collect();
         assert_eq!(campaign_rank(GroupId(0), ReplicaId(3), &members, |_| true), 1);
         assert_eq!(campaign_rank(GroupId(0), ReplicaId(5), &BTreeMap::new(), |_| true), 0);
+    }
+
+    #[test]
+    fn candidates_of_the_same_rank_rarely_retry_within_a_millisecond_of_each_other() {
+        let step = Duration::from_millis(150);
+        let offsets = |term| [65_541, 65_542].map(|replica| retry_offset(ReplicaId(replica), term, step));
+        let collisions = (0..1_000).map(offsets).filter(|[a, b]| a.abs_diff(*b) < Duration::from_millis(1)).count();
+        assert!(collisions < 50, "{collisions} of 1,000");
+        assert!((0..1_000).flat_map(offsets).all(|offset| offset < step / 2));
     }
 }

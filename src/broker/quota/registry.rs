@@ -149,6 +149,13 @@ impl CloseSignal {
 }
 
 impl ClientRegistration {
+    /// Whether a quota limits the number of this client's connections.
+    pub fn has_connection_quota(&self) -> bool {
+        let state = self.registry.0.state.lock();
+        let entry = state.connections.get(&self.id);
+        entry.is_some_and(|entry| self.registry.find_quota(&entry.identity, QuotaKind::Connections).is_some())
+    }
+
     /// Lets administrators close the connection, which must wait for `signal`.
     pub fn close_on(&self, signal: &CloseSignal) {
         if let Some(entry) = self.registry.0.state.lock().connections.get_mut(&self.id) {

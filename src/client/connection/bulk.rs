@@ -5,7 +5,8 @@
 //! - no fetch waits for a bulk connection to be established, and one that fails there is repeated on the main
 //!   connection;
 //! - only fetches use it, so no lease, membership or order of requests depends on it;
-//! - a node has at most one, and only while it delivers at a high rate, since it counts against the node's limits.
+//! - a node has at most one, and only while it delivers at a high rate, since it counts against the node's limits;
+//! - a client with a connection quota has none, which could lock out another client.
 
 use super::pool::{ConnectionPool, NodeConnection};
 use crate::RequestError;
@@ -18,6 +19,8 @@ use tokio::time::sleep;
 const BULK_BYTES_MIN: usize = 512 << 10;
 /// Lowest rate of a bulk response (100 MB/s). Below it the network is the limit, and QUIC copes better with loss.
 const BULK_BYTES_PER_MICROSECOND_MIN: u128 = 100;
+/// Time beyond its long poll after which a fetch is repeated on the main connection, even if bytes still arrive.
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(1);
 /// A bulk connection is closed after an interval of this length without a bulk response.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Time without another attempt after a bulk connection has failed, or has never delivered a bulk response.
@@ -74,21 +77,23 @@ impl ConnectionPool {
     ) -> Result<Frame, RequestError> {
         if let Some(connection) = self.bulk.usable_connection(node) {
             let sent_at = clock::now();
-            match connection.call(fetch.clone(), timeout).await {
-                Ok(response) => {
+            let limit = Duration::from_millis(fetch.wait_ms_max.into()) + TRANSFER_TIME_MAX;
+            match tokio::time::timeout(limit, connection.call(fetch.clone(), timeout)).await {
+                Ok(Ok(response)) => {
                     self.counters.record_throttling(&response.message);
                     self.bulk.update(node, |entry| entry.has_delivered |= is_bulk(&response, sent_at.elapsed()));
                     return Ok(response);
                 }
-                Err(error @ RequestError::Refused { .. }) => return Err(error),
-                Err(error) => connection.abort(&error.to_string()),
+                Ok(Err(error @ RequestError::Refused { .. })) => return Err(error),
+                Ok(Err(error)) => connection.abort(&error.to_string()),
+                Err(_) => connection.abort("too slow for bulk reads"),
             }
         }
 
         let connection = self.connection(node).await?;
         let sent_at = clock::now();
         let response = connection.call(fetch, timeout).await?;
-        if is_bulk(&response, sent_at.elapsed()) {
+        if connection.welcome.allows_bulk_connection && is_bulk(&response, sent_at.elapsed()) {
             self.start_bulk_connection(node);
         }
         Ok(response)

@@ -136,7 +136,6 @@ impl ConnectionPool {
     pub(super) fn detached(&self, dialer: Arc<dyn Dialer>) -> Self {
         Self {
             authentication: self.authentication.clone(),
-            link: self.link.clone(),
             cluster_id: self.cluster_id.clone(),
             ..Self::new(dialer, self.host.clone(), self.client_name.clone(), self.link.fixed, Arc::default())
         }

@@ -69,7 +69,15 @@ fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Mess
     cluster.with_state(|state| match message {
         Message::Hello(_) => {
             let cluster_id = if state.wrong_cluster_id.contains(&node) { 2 } else { 1 };
-            Welcome { version: 1, node, cluster_id, batch_bytes_max: 1 << 20, ..Welcome::default() }.into()
+            Welcome {
+                version: 1,
+                node,
+                cluster_id,
+                batch_bytes_max: 1 << 20,
+                allows_bulk_connection: true,
+                ..Welcome::default()
+            }
+            .into()
         }
         Message::InitProducer(_) => {
             state.last_producer_id += 1;

@@ -179,6 +179,7 @@ impl<'a> Handshake<'a> {
             batch_bytes_max: limits::BATCH_BYTES_MAX,
             feature_level: limits::FEATURE_LEVEL,
             time_ms: self.gateway.0.env.now_ms(),
+            allows_bulk_connection: false,
         };
         let mut broker = self.gateway.broker_for(self.caller.clone(), self.pools);
         // TLS accepts the certificate of a disabled user. Clients would retry if the connection were just closed.
@@ -187,7 +188,7 @@ impl<'a> Handshake<'a> {
             return Err(Refused::with_error_code(ErrorCode::LOGIN_FAILED, format!("login failed: {}", error.message)));
         }
         let registration = broker.register_native_client()?;
-        Ok((welcome, broker, registration))
+        Ok((Welcome { allows_bulk_connection: !registration.has_connection_quota(), ..welcome }, broker, registration))
     }
 }
 

@@ -332,6 +332,13 @@ impl Handle {
         self.0.watermarks.read()
     }
 
+    /// Has this replica learn of commits promptly, since a client reads it while it follows.
+    pub(crate) fn record_follower_read(&self) {
+        if let Some(raft) = self.0.raft.get() {
+            raft.record_follower_read();
+        }
+    }
+
     /// Appends batches; a replica that does not lead rejects them.
     pub fn produce(&self, produce: Produce) {
         self.send(Request::Produce(produce));

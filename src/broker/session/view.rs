@@ -46,8 +46,8 @@ impl PartitionView for Broker {
     fn snapshot(&self, request: &FetchPartition) -> Result<PartitionSnapshot, Refused> {
         let partition = partition_of(request);
         let handle = self.find_partition(Operation::Read, partition)?;
-        if let Some(raft) = handle.shared().raft.get().filter(|_| request.from_follower) {
-            raft.record_follower_read();
+        if request.from_follower {
+            handle.record_follower_read();
         }
         let watermarks = handle.watermarks();
         let can_serve = watermarks.ready && (request.from_follower || watermarks.role == Role::Leader);

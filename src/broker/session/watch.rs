@@ -7,7 +7,7 @@
 use crate::{
     Broker,
     metrics::GaugeShares,
-    partition::{Handle, ParkRequest, Waiter, WakeAt, WakeTarget, Wakeup},
+    partition::{Handle, ParkRequest, Role, Waiter, WakeAt, WakeTarget, Wakeup},
 };
 use highwater_protocol::{
     api::Refused,
@@ -95,6 +95,9 @@ impl<K: Ord + Clone> PartitionWatch<K> {
     ) -> Result<(), Refused> {
         broker.metrics.fetch_partitions.inc();
         let handle = broker.find_partition(Operation::Read, partition)?;
+        if seen.role != Role::Leader {
+            handle.record_follower_read();
+        }
         if self.parked.get(key).is_some_and(|parked| parked.seen == (partition, seen)) {
             return Ok(());
         }

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::history::EventKind;
 use highwater::{
-    api::{DescribeHealth, HealthReport, Message, RiskCause, SafeToStop},
+    api::{DescribeHealth, HealthReport, Message, Problem, ProblemCause, RiskCause, SafeToStop},
     types::NodeId,
     wire::Connection as _,
 };
@@ -119,7 +119,9 @@ pub(super) async fn inject(world: &Rc<World>, how: Degradation, stop: Stop, ms: 
         world.start(node).await;
     }
     sleep_ms(DETECTION_MS).await;
-    check_health(world, |report| report.is_healthy() && report.problems.is_empty()).await;
+    // A request that has failed during the fault is rightly reported for some time after it.
+    let is_past = |problem: &Problem| problem.cause == ProblemCause::UnreportedFailure;
+    check_health(world, |report| report.is_healthy() && report.problems.iter().all(is_past)).await;
     had_effect
 }
 

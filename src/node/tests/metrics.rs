@@ -176,7 +176,7 @@ async fn every_metric_is_nonzero_under_load_except_those_of_faults() {
             "replicas_unwell",
         ];
         assert_eq!(zero, faults);
-        assert_eq!(declared.len(), 80, "{declared:?}");
+        assert_eq!(declared.len(), 85, "{declared:?}");
     })
     .await;
 }

@@ -86,10 +86,18 @@ async fn many_small_groups_share_syncs_and_save_their_last_checkpoint_once_they_
         };
 
         let (syncs, flushes) = (fixture.node.disk.syncs(), fixture.directory.stats().sync_seq);
-        fixture.write(30).await;
+        let mut postponed = Vec::new();
+        for _ in 0..30 {
+            fixture.write(1).await;
+            postponed.push(fixture.groups.iter().filter(lacks_checkpoint).count());
+        }
         let others = fixture.node.disk.syncs() - syncs - (fixture.directory.stats().sync_seq - flushes);
         assert!(others < 200, "{others} syncs besides the WAL's");
-        assert_eq!(fixture.groups.iter().filter(lacks_checkpoint).count(), 150);
+        assert_eq!(
+            postponed.iter().max(),
+            Some(&150),
+            "three of four groups should wait for their turn: {postponed:?}"
+        );
 
         let busy = create_group(&fixture.directory, GroupId(GROUP_A.0 + 1_000)).await;
         for index in 0..400 {

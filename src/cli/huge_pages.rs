@@ -11,7 +11,7 @@ use std::{
 };
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const PARTITIONS_MIN: usize = 64;
+const PARTITIONS_MIN: usize = 256;
 const ENTRIES_PER_CHECK_MIN: u64 = 250;
 /// A node uses huge pages only while less than one part in this many of its memory is resident.
 const MEMORY_SHARE: u64 = 3;

@@ -49,7 +49,7 @@ pub struct HostOptions {
     /// Time for which a new commit index is held back, so that it can travel with the next entry. Zero sends it
     /// at once, which costs a lone entry a second round trip. Under load, 1 append in 100 carries only a commit index
     /// if this is 3 ms, and 1 in 12 if it is 1 ms. A node with many busy groups and slow appends extends the time, to
-    /// [`Timing::heartbeat`] at most.
+    /// [`Timing::heartbeat`] at most. Followers that allow lazy commits wait longer.
     pub commit_hold: Duration,
     /// Limit on the entry bytes in one append request.
     pub append_bytes: usize,

@@ -4,8 +4,8 @@
 //!  wait ─▶ drain queue ─▶ (rotate) ─▶ one frame ─▶ write ─▶ fdatasync ─▶ set locations, `Done`s in order ─▶ wait
 //!    └─ idle for `seal_after` with an unsealed flush ─▶ a synced frame with new `Applied` records, or an empty one
 //! ```
-//! Operations that arrive during a flush form the next frame. There is no batching timer, so a lone append is written
-//! at once.
+//! Operations that arrive during a flush form the next frame. There is no batching timer: a lone append is written as
+//! soon as its sender wakes this thread.
 //!
 //! A *frame* is the data of one flush. A *seal* is one more frame, which proves to recovery that the flush before it
 //! was synced. Each file has a *sequence* number and starts with a *table*: the hard state of all groups. The

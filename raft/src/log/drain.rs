@@ -42,8 +42,8 @@ const MOVED_GROUPS_MIN: usize = 256;
 /// A round carries at most one part in this many of a file forward, as far as the entries are applied.
 const CARRIED_SHARE: u64 = 8;
 /// In a round over many groups, each saves a checkpoint at least once in so many moves. After a crash, a start thus
-/// reads from segments at most three times what the WAL holds.
-const MOVES_PER_CHECKPOINT: u64 = 4;
+/// reads from segments at most four times what the WAL holds.
+const MOVES_PER_CHECKPOINT: u64 = 5;
 /// Size from which a move is always followed by a checkpoint.
 const CHECKPOINTED_MOVE_BYTES_MIN: u64 = 512 << 10;
 

@@ -95,8 +95,8 @@ async fn many_small_groups_share_syncs_and_save_their_last_checkpoint_once_they_
         assert!(others < 200, "{others} syncs besides the WAL's");
         assert_eq!(
             postponed.iter().max(),
-            Some(&150),
-            "three of four groups should wait for their turn: {postponed:?}"
+            Some(&160),
+            "four of five groups should wait for their turn: {postponed:?}"
         );
 
         let busy = create_group(&fixture.directory, GroupId(GROUP_A.0 + 1_000)).await;

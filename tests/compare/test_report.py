@@ -60,7 +60,7 @@ class Targets(unittest.TestCase):
         self.assertEqual(rows, [["0.50×", "At most 0.5×", "met"], ["0.51×", "At most 0.5×", "MISSED"]])
 
     def test_reading_over_each_transport_is_compared_with_kafka(self):
-        found = verdicts(run_with("read", highwater=[800], tcp=[800], kafka=[1000]))
+        found = verdicts(run_with("read", highwater=[1000], tcp=[800], kafka=[1000]))
         self.assertEqual([(it.target.subject.name, it.is_met) for it in found], [("highwater", True), ("tcp", False)])
 
     def test_every_case_with_a_baseline_has_a_ratio(self):
@@ -68,7 +68,7 @@ class Targets(unittest.TestCase):
         self.assertEqual(row, ["Highwater", "12 partitions, 64 in flight", "0.90×", "more"])
 
     def test_idle_memory_has_an_upper_bound(self):
-        self.assertEqual([verdicts(run_with("idle", highwater=[it]))[0].is_met for it in (32, 33)], [True, False])
+        self.assertEqual([verdicts(run_with("idle", highwater=[it]))[0].is_met for it in (40, 41)], [True, False])
 
     def test_target_without_a_usable_peer_has_no_verdict(self):
         self.assertEqual(verdicts(run_with("100x1000", highwater=[400], baseline=[0])), [])

@@ -35,14 +35,14 @@ class Target:
 
 
 TARGETS = (
-    Target(HIGHWATER, produce(1, 1000), NATS, 1, Link(delay_ms=20, loss_percent=0.5)),
+    Target(HIGHWATER, produce(1, 1000), NATS, 1.2, Link(delay_ms=20, loss_percent=0.5)),
     Target(LISTENER, DISTANT, KAFKA, 1, Link(delay_ms=20)),
     Target(HIGHWATER, produce(1, 1000), ON_LOOPBACK, 0.85),
-    Target(HIGHWATER, READ, KAFKA, 0.7),
+    Target(HIGHWATER, READ, KAFKA, 1),
     Target(OVER_TCP, READ, KAFKA, 0.9),
     *(Target(HIGHWATER, case, BASELINE, 1.5) for case in MANY_PARTITIONS),
     Target(LISTENER, STEADY, BASELINE_LISTENER, 0.5),
-    Target(HIGHWATER, IDLE, None, 32),
+    Target(HIGHWATER, IDLE, None, 40),
 )
 
 

@@ -115,6 +115,17 @@ pub(super) fn lacks_checkpoint(shared: &SharedGroupState) -> bool {
     state.is_checkpoint_postponed && state.unmoved_slots().next().is_none()
 }
 
+/// Returns the open groups whose restart checkpoint was postponed. Damage to the entries after the saved one keeps a
+/// group without another copy closed until a repair, so this state must not last.
+pub(super) fn groups_with_postponed_checkpoint(context: &DirectoryContext) -> Vec<Arc<SharedGroupState>> {
+    let mut groups: Vec<_> = context.groups().values().cloned().collect();
+    groups.retain(|shared| {
+        let state = shared.state();
+        state.is_checkpoint_postponed && state.checkpointer.is_some()
+    });
+    groups
+}
+
 /// Moves applied entries to segments. Then saves each state machine's checkpoint as the restart checkpoint, if it is
 /// newer than the saved one and the WAL has recorded that all entries that it covers are in segments.
 pub(super) async fn move_and_checkpoint(

@@ -74,16 +74,42 @@ fn supply_checkpoints(fixture: &Fixture) {
     }
 }
 
+fn lacks_checkpoint(group: &&Group) -> bool {
+    let state = group.shared.state();
+    state.restart_checkpoint.as_ref().map(|restart| restart.last) < state.moved
+}
+
+#[tokio::test(start_paused = true)]
+async fn postponed_checkpoints_are_saved_after_the_load_ends_after_a_crash_and_before_a_stop() {
+    run_local(async {
+        for ending in ["idle", "crash", "stop"] {
+            let mut fixture = Fixture::new(200, 1_000).await;
+            supply_checkpoints(&fixture);
+            while !fixture.groups.iter().any(|group| lacks_checkpoint(&group)) {
+                assert!(fixture.end < 30, "no checkpoint was postponed");
+                fixture.write(1).await;
+            }
+
+            if ending == "crash" {
+                fixture.restart().await;
+                supply_checkpoints(&fixture);
+            }
+            match ending {
+                "stop" => fixture.directory.save_postponed_checkpoints().await,
+                _ => tokio::time::sleep(Duration::from_secs(60)).await,
+            }
+            assert_eq!(fixture.groups.iter().filter(lacks_checkpoint).count(), 0, "{ending}");
+        }
+    })
+    .await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn many_small_groups_share_syncs_and_save_their_last_checkpoint_once_they_are_idle() {
     run_local(async {
         let mut fixture = Fixture::new(200, 1_000).await;
         fixture.entries_per_segment = u64::MAX;
         supply_checkpoints(&fixture);
-        let lacks_checkpoint = |group: &&Group| {
-            let state = group.shared.state();
-            state.restart_checkpoint.as_ref().map(|restart| restart.last) < state.moved
-        };
 
         let (syncs, flushes) = (fixture.node.disk.syncs(), fixture.directory.stats().sync_seq);
         let mut postponed = Vec::new();
@@ -93,11 +119,7 @@ async fn many_small_groups_share_syncs_and_save_their_last_checkpoint_once_they_
         }
         let others = fixture.node.disk.syncs() - syncs - (fixture.directory.stats().sync_seq - flushes);
         assert!(others < 200, "{others} syncs besides the WAL's");
-        assert_eq!(
-            postponed.iter().max(),
-            Some(&160),
-            "four of five groups should wait for their turn: {postponed:?}"
-        );
+        assert_eq!(postponed.iter().max(), Some(&160), "four of five groups should wait for their turn: {postponed:?}");
 
         let busy = create_group(&fixture.directory, GroupId(GROUP_A.0 + 1_000)).await;
         for index in 0..400 {

@@ -307,6 +307,8 @@ pub(super) async fn read_for_fetch(broker: Broker, fetch: Arc<api::Fetch>, first
         let bytes = total_bytes(&progress.batches);
         let next_offset = progress.next_offset();
         if bytes > 0 || progress.rejection.is_some() || next_offset.is_some() {
+            let states_end = fetch.sequence != 0 && progress.rejection.is_none();
+            let next_offset = next_offset.or(states_end.then_some(progress.offset));
             let response = partition_response(request, Some(progress.snapshot), progress.rejection, bytes);
             entries.push((progress.index, FetchedPartition { next_offset, ..response }, progress.append_times));
         }

@@ -13,7 +13,7 @@ use crate::RequestError;
 use highwater_protocol::{api::Fetch, clock, types::NodeId, wire::Frame};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// Smallest response that counts as bulk.
 const BULK_BYTES_MIN: usize = 512 << 10;
@@ -67,7 +67,34 @@ impl BulkConnections {
     }
 }
 
+/// The bytes that were fetched from each node. Concurrent fetches share the link, so only their sum shows its rate.
+#[derive(Default)]
+pub(super) struct FetchedBytes(Mutex<BTreeMap<NodeId, u64>>);
+
+impl FetchedBytes {
+    fn start(&self, node: NodeId) -> (Instant, u64) {
+        (clock::now(), self.0.lock().get(&node).copied().unwrap_or(0))
+    }
+
+    /// Counts the response to a fetch with this [start](Self::start); returns whether it is a bulk response.
+    fn record(&self, node: NodeId, (sent_at, total_before): (Instant, u64), response: &Frame) -> bool {
+        let bytes: usize = response.body.iter().map(bytes::Bytes::len).sum();
+        let mut totals = self.0.lock();
+        let total = totals.entry(node).or_default();
+        *total += bytes as u64;
+
+        let is_fast =
+            u128::from(*total - total_before) >= sent_at.elapsed().as_micros() * BULK_BYTES_PER_MICROSECOND_MIN;
+        bytes >= BULK_BYTES_MIN && is_fast
+    }
+}
+
 impl ConnectionPool {
+    /// Whether fetches from a node use a bulk connection now.
+    pub(crate) fn has_bulk_connection(&self, node: NodeId) -> bool {
+        self.bulk.usable_connection(node).is_some()
+    }
+
     /// Sends a fetch as [`NodeConnection::call`] does, on the node's bulk connection if there is one.
     pub(crate) async fn fetch(
         self: &Arc<Self>,
@@ -76,12 +103,13 @@ impl ConnectionPool {
         timeout: Duration,
     ) -> Result<Frame, RequestError> {
         if let Some(connection) = self.bulk.usable_connection(node) {
-            let sent_at = clock::now();
+            let start = self.fetched_bytes.start(node);
             let limit = Duration::from_millis(fetch.wait_ms_max.into()) + TRANSFER_TIME_MAX;
             match tokio::time::timeout(limit, connection.call(fetch.clone(), timeout)).await {
                 Ok(Ok(response)) => {
                     self.counters.record_throttling(&response.message);
-                    self.bulk.update(node, |entry| entry.has_delivered |= is_bulk(&response, sent_at.elapsed()));
+                    let is_bulk = self.fetched_bytes.record(node, start, &response);
+                    self.bulk.update(node, |entry| entry.has_delivered |= is_bulk);
                     return Ok(response);
                 }
                 Ok(Err(error @ RequestError::Refused { .. })) => return Err(error),
@@ -91,9 +119,10 @@ impl ConnectionPool {
         }
 
         let connection = self.connection(node).await?;
-        let sent_at = clock::now();
+        let start = self.fetched_bytes.start(node);
         let response = connection.call(fetch, timeout).await?;
-        if connection.welcome.allows_bulk_connection && is_bulk(&response, sent_at.elapsed()) {
+        let is_bulk = self.fetched_bytes.record(node, start, &response);
+        if is_bulk && connection.welcome.allows_bulk_connection {
             self.start_bulk_connection(node);
         }
         Ok(response)
@@ -140,9 +169,4 @@ impl ConnectionPool {
             }
         }));
     }
-}
-
-fn is_bulk(response: &Frame, elapsed: Duration) -> bool {
-    let bytes: usize = response.body.iter().map(bytes::Bytes::len).sum();
-    bytes >= BULK_BYTES_MIN && bytes as u128 >= elapsed.as_micros() * BULK_BYTES_PER_MICROSECOND_MIN
 }

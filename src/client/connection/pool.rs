@@ -13,7 +13,7 @@
 //! - a connection on which anything broke is never used again.
 
 use super::{
-    bulk::BulkConnections,
+    bulk::{BulkConnections, FetchedBytes},
     deadline::{Deadline, Expired, FixedTimeouts, Link, Liveness, SLOW_LINK_ALLOWANCE, long_poll_time},
     dial::Dialer,
     events::Connectivity,
@@ -80,6 +80,7 @@ pub(crate) struct ConnectionPool {
     pub(super) counters: Arc<Counters>,
     peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
     pub(super) bulk: Arc<BulkConnections>,
+    pub(super) fetched_bytes: FetchedBytes,
     /// Id of the cluster, set by the first node that reports one in its handshake.
     cluster_id: OnceLock<u64>,
     pub(super) closed: watch::Sender<bool>,
@@ -118,6 +119,7 @@ impl ConnectionPool {
             counters,
             peers: Mutex::default(),
             bulk: Arc::default(),
+            fetched_bytes: FetchedBytes::default(),
             cluster_id: OnceLock::new(),
             closed: watch::Sender::new(false),
             connectivity: Arc::default(),
@@ -144,6 +146,12 @@ impl ConnectionPool {
     /// Returns a node's address, which is empty if it is unknown.
     pub(super) fn address_of(&self, node: NodeId) -> String {
         self.peers.lock().get(&node).map(|peer| peer.address.lock().clone()).unwrap_or_default()
+    }
+
+    /// Whether a node is connected, and continues the fetches of a sequence.
+    pub(crate) fn supports_fetch_sequences(&self, node: NodeId) -> bool {
+        let connection = self.peers.lock().get(&node).and_then(|peer| peer.usable_connection());
+        connection.is_some_and(|connection| connection.welcome.supports_fetch_sequences)
     }
 
     /// Returns the id of the cluster, once a node has reported it.

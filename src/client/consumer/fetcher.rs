@@ -1,16 +1,19 @@
-//! Fetching for a consumer: keeps one or two long polls per leader in flight, or else push subscriptions.
+//! Fetching for a consumer: keeps one or two long polls per leader in flight, a [`sequence`] of fetches for a backlog,
+//! or else push subscriptions.
 //!
 //! A subscription is a stream on which a node pushes records within a credit, the number of records and bytes that it
 //! may send. A cursor is the consumer's read state in one partition; its version changes with each seek, pause or
 //! revocation. The prefetch buffer holds the records that were fetched ahead of the application.
 //!
 //! Invariants:
-//! - a partition is in one request or subscription at a time; nothing is requested while the buffer is full;
+//! - a partition is in one request, sequence or subscription at a time; nothing is requested while the buffer is full;
 //! - a fetch is aborted only when none of its partitions is needed from it any more: its response may be arriving, and
 //!   a slow network would carry the same bytes again and again. Other partitions that become fetchable at the same node
 //!   get a second fetch;
 //! - leaders are served round-robin when the buffer has too little capacity for all;
 //! - the cursors check each response against their version and position, so a late response does no harm.
+
+mod sequence;
 
 use super::{
     CloseOnDrop, ConsumerState, DeliveryMode,
@@ -37,8 +40,10 @@ use highwater_protocol::{
     wire::{Frame, pace::ResponseSize},
 };
 use highwater_util::Bug;
+use sequence::OpenSequence;
 use std::{
     collections::{BTreeMap, BTreeSet},
+    num::NonZeroU64,
     sync::Arc,
     time::Duration,
 };
@@ -53,8 +58,6 @@ const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// Fewest free bytes in the buffer that are worth a fetch. A second fetch at the same node may request this many bytes
 /// even if other fetches have reserved them.
 pub(super) const FETCH_CAPACITY_MIN: usize = 64 << 10;
-/// Maximum number of fetches in flight at one node.
-const FETCHES_PER_NODE_MAX: usize = 2;
 /// Maximum number of subscriptions at one node. Each takes a stream and a share of the credit, and each partition that
 /// is added later opens another subscription. At the limit, a single new subscription replaces them all.
 const SUBSCRIPTIONS_PER_NODE_MAX: usize = 4;
@@ -88,6 +91,17 @@ struct InFlightFetch {
     reserved_bytes: usize,
     sent_at: Instant,
     abort: AbortHandle,
+    sequence: Option<NonZeroU64>,
+    /// The response and its body, while it is held for an earlier one of its sequence.
+    response: Option<(Fetched, bytes::Bytes)>,
+}
+
+impl InFlightFetch {
+    /// Whether the fetch reads for the current `target` of a cursor. In a sequence, the node chooses the offset.
+    fn covers(&self, target: &FetchTarget) -> bool {
+        let sent = self.targets.get(&target.partition).filter(|(sent, _)| sent.version == target.version);
+        sent.is_some_and(|(sent, _)| self.sequence.is_some() || sent.offset == target.offset)
+    }
 }
 
 pub(super) struct Fetcher {
@@ -96,6 +110,7 @@ pub(super) struct Fetcher {
     pending_requests: FuturesUnordered<BoxFuture<'static, CompletedRequest>>,
     /// Fetches in flight by request id, so the oldest comes first.
     fetches: BTreeMap<u64, InFlightFetch>,
+    open_sequences: BTreeMap<NodeId, OpenSequence>,
     /// Node that received the last fetch; the next round of fetches starts with the node after it.
     last_fetched_node: Option<NodeId>,
     response_size: ResponseSize,
@@ -116,6 +131,7 @@ impl Fetcher {
             shared,
             pending_requests: FuturesUnordered::new(),
             fetches: BTreeMap::new(),
+            open_sequences: BTreeMap::new(),
             last_fetched_node: None,
             response_size: ResponseSize::default(),
             lookups: BTreeMap::new(),
@@ -282,8 +298,9 @@ impl Fetcher {
     ) {
         // A fetch is obsolete when all its partitions are needed from another leader or another position by now.
         let is_obsolete = |in_flight: &InFlightFetch| {
-            let current_target =
-                |target: &FetchTarget| current_targets.get(&target.partition).filter(|(current, _)| current == target);
+            let current_target = |target: &FetchTarget| {
+                current_targets.get(&target.partition).filter(|(current, _)| in_flight.covers(current))
+            };
             let at_node = |(target, _): &(FetchTarget, Route)| {
                 current_target(target).is_some_and(|(_, node)| node.is_none_or(|node| node == in_flight.node))
             };
@@ -292,22 +309,29 @@ impl Fetcher {
         let obsolete: Vec<_> =
             self.fetches.iter().filter(|(_, in_flight)| is_obsolete(in_flight)).map(|(id, _)| *id).collect();
         obsolete.into_iter().for_each(|id| self.abort_fetch(id));
+        self.drop_stranded_responses();
 
         let node_count = by_node.len();
         let last_node = self.last_fetched_node.filter(|_| !Bug::FirstNodeOnly.is_injected());
         let (before, after): (Vec<_>, Vec<_>) = by_node.into_iter().partition(|(node, _)| Some(*node) <= last_node);
         for (node, targets) in after.into_iter().chain(before) {
+            if self.extend_sequence(node, &targets, node_count) {
+                continue;
+            }
+
             let at_node: Vec<u64> = self.fetches.iter().filter(|(_, f)| f.node == node).map(|(id, _)| *id).collect();
-            let covers = |id: &u64, target: &FetchTarget| {
-                self.fetches[id].targets.get(&target.partition).is_some_and(|(sent, _)| sent == target)
-            };
+            let covers = |id: &u64, target: &FetchTarget| self.fetches[id].covers(target);
             let is_covered = |(target, _): &(FetchTarget, Route)| at_node.iter().any(|id| covers(id, target));
             if targets.iter().all(is_covered) {
                 continue;
             }
 
-            // The oldest fetch continues, and a second one requests all partitions that it does not cover.
-            let (retained, replaced) = at_node.split_at(at_node.len().min(FETCHES_PER_NODE_MAX - 1));
+            // The oldest fetch continues with its sequence, and a second one requests all partitions that it does not
+            // cover.
+            let sequence = at_node.first().and_then(|id| self.fetches[id].sequence);
+            let (retained, replaced): (Vec<u64>, Vec<u64>) = at_node
+                .iter()
+                .partition(|id| **id == at_node[0] || sequence.is_some() && self.fetches[*id].sequence == sequence);
             let targets: Vec<_> =
                 targets.into_iter().filter(|(target, _)| !retained.iter().any(|id| covers(id, target))).collect();
             let is_second = !retained.is_empty();
@@ -320,7 +344,7 @@ impl Fetcher {
             }
 
             self.last_fetched_node = Some(node);
-            self.send_fetch(node, targets, capacity);
+            self.send_fetch(node, targets, capacity, None);
         }
     }
 
@@ -338,16 +362,24 @@ impl Fetcher {
     fn abort_fetch(&mut self, id: u64) {
         if let Some(in_flight) = self.fetches.remove(&id) {
             in_flight.abort.abort();
+            self.close_sequence_of(&in_flight);
         }
     }
 
     fn abort_all_fetches(&mut self) {
+        self.open_sequences.clear();
         for in_flight in std::mem::take(&mut self.fetches).into_values() {
             in_flight.abort.abort();
         }
     }
 
-    fn send_fetch(&mut self, node: NodeId, targets: Vec<(FetchTarget, Route)>, capacity: usize) {
+    fn send_fetch(
+        &mut self,
+        node: NodeId,
+        targets: Vec<(FetchTarget, Route)>,
+        capacity: usize,
+        sequence: Option<NonZeroU64>,
+    ) {
         Counters::increment(&self.shared.inner.counters.fetch_requests);
         let id = self.next_id;
         self.next_id += 1;
@@ -364,6 +396,7 @@ impl Fetcher {
             filter: options.filter_text(),
             isolation: IsolationLevel::Committed,
             is_copy: false,
+            sequence: sequence.map_or(0, NonZeroU64::get),
         };
 
         let inner = self.shared.inner.clone();
@@ -388,7 +421,10 @@ impl Fetcher {
         targets.iter().for_each(|(target, route)| self.shared.count_partition_request(target.partition, *route));
         let targets = targets.into_iter().map(|(target, route)| (target.partition, (target, route))).collect();
         let sent_at = clock::now();
-        self.fetches.insert(id, InFlightFetch { node, targets, reserved_bytes: capacity, sent_at, abort });
+        self.fetches.insert(
+            id,
+            InFlightFetch { node, targets, reserved_bytes: capacity, sent_at, abort, sequence, response: None },
+        );
     }
 
     fn send_offset_lookups(&mut self, node: NodeId, lookups: Vec<OffsetLookup>) {
@@ -421,6 +457,9 @@ impl Fetcher {
                 // A missing entry means that the fetch was aborted while its response was arriving.
                 let Some(in_flight) = self.fetches.remove(&id) else { return };
                 let node = in_flight.node;
+                if response.is_err() {
+                    self.close_sequence_of(&in_flight);
+                }
                 match response {
                     Ok(frame) => {
                         let body = frame.body();
@@ -430,7 +469,7 @@ impl Fetcher {
                             self.shared.options.fetch_wait,
                         );
                         match Fetch::response(frame.message) {
-                            Ok(fetched) => self.handle_fetch_response(&in_flight, fetched, body),
+                            Ok(fetched) => self.handle_response_in_order(id, in_flight, fetched, body),
                             Err(error) => self.handle_node_failure(node, &error),
                         }
                     }
@@ -497,10 +536,13 @@ impl Fetcher {
             .filter(|key| !rejected.contains(key))
             .for_each(|key| self.shared.clear_rejection(*key));
 
+        let mut start_offsets = fetched.start_offsets.into_iter();
         for response in fetched.partitions {
+            let start_offset = start_offsets.next();
             let partition = partition_of(&response);
             let batches = body.split_to(body.len().min(usize::try_from(response.bytes).unwrap_or(usize::MAX)));
             let Some(&(target, route)) = in_flight.targets.get(&partition) else { continue };
+            let target = FetchTarget { offset: start_offset.unwrap_or(target.offset), ..target };
 
             match &response.error {
                 Some(rejected) => {

@@ -8,7 +8,7 @@ use highwater_protocol::{
         Message, OffsetResult, Produce, ProducerReady, Refused, Subscribe, Welcome,
     },
     types::{NodeId, ProducerId, TopicPartition},
-    wire::{Connection, Frame, FrameStream, MemoryConnection},
+    wire::{Connection, Frame, FrameStream, MemoryConnection, sequence::FetchSequences},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -17,12 +17,19 @@ use tokio::time::Instant;
 const LATENCY: Duration = Duration::from_millis(1);
 
 pub(super) async fn serve(cluster: FakeCluster, node: NodeId, connection: Arc<MemoryConnection>) {
+    let sequences = Arc::new(FetchSequences::default());
     while let Ok(stream) = connection.accept().await {
-        drop(tokio::spawn(serve_stream(cluster.clone(), node, connection.clone(), stream)));
+        drop(tokio::spawn(serve_stream(cluster.clone(), node, connection.clone(), sequences.clone(), stream)));
     }
 }
 
-async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<MemoryConnection>, mut stream: FrameStream) {
+async fn serve_stream(
+    cluster: FakeCluster,
+    node: NodeId,
+    connection: Arc<MemoryConnection>,
+    sequences: Arc<FetchSequences>,
+    mut stream: FrameStream,
+) {
     while let Ok(frame) = stream.receiver.receive().await {
         tokio::time::sleep(LATENCY).await;
         if cluster.state.lock().silent.contains(&node) {
@@ -37,10 +44,7 @@ async fn serve_stream(cluster: FakeCluster, node: NodeId, connection: Arc<Memory
             }
             Message::Subscribe(subscribe) => return serve_subscription(cluster, node, stream, subscribe).await,
             Message::Produce(produce) => handle_produce(&cluster, node, &connection, produce, body).await,
-            Message::Fetch(fetch) => {
-                let (fetched, body) = handle_fetch(&cluster, node, fetch).await;
-                Some((fetched.into(), body))
-            }
+            Message::Fetch(fetch) => Some(serve_fetch(&cluster, node, &sequences, fetch).await),
             Message::Metadata(metadata) => {
                 let mut changes = cluster.changes.subscribe();
                 let wait_ms = if cluster.state.lock().skips_metadata_wait { 0 } else { metadata.wait_ms };
@@ -74,7 +78,8 @@ fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Mess
                 node,
                 cluster_id,
                 batch_bytes_max: 1 << 20,
-                allows_bulk_connection: true,
+                allows_bulk_connection: !state.has_connection_quota,
+                supports_fetch_sequences: !state.lacks_fetch_sequences,
                 ..Welcome::default()
             }
             .into()
@@ -260,6 +265,42 @@ fn read_partition(
     Some((response, batches))
 }
 
+/// Handles a fetch in its sequence, if it has one, and applies the scripted delay or loss to its response.
+async fn serve_fetch(
+    cluster: &FakeCluster,
+    node: NodeId,
+    sequences: &FetchSequences,
+    mut fetch: Fetch,
+) -> (Message, Vec<Bytes>) {
+    let (fetched, body) = if fetch.sequence == 0 || cluster.state.lock().lacks_fetch_sequences {
+        handle_fetch(cluster, node, fetch).await
+    } else if let Some(turn) = sequences.take_turn(&mut fetch).await {
+        cluster.state.lock().sequence_fetches += 1;
+        let (mut fetched, body) = handle_fetch(cluster, node, fetch).await;
+        turn.finish(&mut fetched);
+        (fetched, body)
+    } else {
+        Default::default()
+    };
+
+    let (delay, is_lost) = {
+        let mut state = cluster.state.lock();
+        state.fetched_bytes += body.iter().map(Bytes::len).sum::<usize>();
+        let delay = state.fetch_delays.pop_front();
+        state.fetch_delays.extend(delay);
+        let is_lost = state.lost_fetch_responses > 0;
+        state.lost_fetch_responses -= u32::from(is_lost);
+        (delay, is_lost)
+    };
+    if let Some(delay) = delay {
+        tokio::time::sleep(delay).await;
+    }
+    match is_lost {
+        true => (Refused::new(Code::Overloaded, "error injected by the test").into(), Vec::new()),
+        false => (fetched.into(), body),
+    }
+}
+
 async fn handle_fetch(cluster: &FakeCluster, node: NodeId, fetch: Fetch) -> (Fetched, Vec<Bytes>) {
     let deadline = Instant::now() + Duration::from_millis(fetch.wait_ms_max.into());
     let mut changes = cluster.changes.subscribe();
@@ -275,7 +316,15 @@ async fn handle_fetch(cluster: &FakeCluster, node: NodeId, fetch: Fetch) -> (Fet
         let mut body = Vec::new();
         let mut bytes_left = usize::try_from(fetch.bytes_max).unwrap();
         for request in &fetch.partitions {
-            if let Some((response, batches)) = read_partition(&cluster.state.lock(), node, request, bytes_left) {
+            if let Some((mut response, batches)) = read_partition(&cluster.state.lock(), node, request, bytes_left) {
+                // Only the first batch of a response may exceed its limit.
+                if !body.is_empty() && response.bytes as usize > bytes_left {
+                    continue;
+                }
+                if let Some(last) = batches.last().filter(|_| fetch.sequence != 0) {
+                    let last = highwater_protocol::batch::Batch::parse(last.clone()).unwrap();
+                    response.next_offset = Some(last.header().base_offset.unsigned_abs() + u64::from(last.count()));
+                }
                 bytes_left = bytes_left.saturating_sub(usize::try_from(response.bytes).unwrap());
                 result.partitions.push(response);
                 body.extend(batches);

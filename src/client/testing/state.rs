@@ -65,6 +65,17 @@ pub(crate) struct ClusterState {
     pub(crate) oversized_batches: u32,
     pub(crate) fetches: Vec<(NodeId, Vec<(u32, u64)>)>,
     pub(crate) fetch_bytes_max: u32,
+    /// Bytes of batches in all responses to fetches.
+    pub(crate) fetched_bytes: usize,
+    /// Number of fetches that belonged to a sequence.
+    pub(crate) sequence_fetches: usize,
+    /// Times for which the responses to fetches travel; they are used in rotation.
+    pub(crate) fetch_delays: VecDeque<Duration>,
+    /// Number of the next fetches that are rejected after their records were read.
+    pub(crate) lost_fetch_responses: u32,
+    /// Whether the nodes ignore `Fetch::sequence`, like those of release 0.1.3.
+    pub(crate) lacks_fetch_sequences: bool,
+    pub(crate) has_connection_quota: bool,
     /// Positions that `ListOffsets` requests asked for, in the order of arrival.
     pub(crate) offset_queries: Vec<Position>,
     pub(crate) metadata_version: u64,

@@ -15,3 +15,4 @@ mod outcomes;
 mod payloads;
 mod producer;
 mod routing;
+mod sequences;

@@ -154,6 +154,7 @@ async fn handle_fetch(
                 filter: String::new(),
                 isolation: if reads_committed { api::IsolationLevel::Stable } else { api::IsolationLevel::Uncommitted },
                 is_copy: false,
+                sequence: 0,
             };
             poll_records(client, fetch).await?
         }

@@ -21,7 +21,7 @@ use highwater_broker::{
 use highwater_protocol::{
     api::{Code, Kind, Message, RefreshToken, Refused},
     clock,
-    wire::{Connection, Frame, FrameStream},
+    wire::{Connection, Frame, FrameStream, sequence::FetchSequences},
 };
 use std::{rc::Rc, sync::Arc, time::Duration};
 use tokio::{
@@ -45,6 +45,7 @@ struct ServedConnection {
     broker: Broker,
     pools: Pools,
     session: Session,
+    fetch_sequences: Rc<FetchSequences>,
     throttle: Throttle,
     holder: Leaseholder,
     reply_owner: ReplyOwner,
@@ -82,6 +83,7 @@ impl Gateway {
             version,
             pools,
             session: Session::start(broker.clone()),
+            fetch_sequences: Rc::default(),
             holder: broker.new_leaseholder(),
             reply_owner: broker.new_reply_owner(),
             request_permits: Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX as usize)),
@@ -237,6 +239,7 @@ impl ServedConnection {
         let mut dispatcher = RequestDispatcher {
             broker: self.broker.clone(),
             session: self.session.clone(),
+            fetch_sequences: self.fetch_sequences.clone(),
             holder: self.holder.clone(),
             reply_owner: self.reply_owner.clone(),
             version: self.version,
@@ -275,6 +278,8 @@ impl ServedConnection {
                 _ = closed.wait_for(|closed| *closed) => {}
                 result = write_responses(sender, requests, pushes, accounts, on_written) => self.close_on_fault(result),
             }
+            // A fetch that has waited for its turn in a sequence may reach the session after the reader's report.
+            self.session.report_stream_closed(stream_id);
         });
     }
 

@@ -180,6 +180,7 @@ impl<'a> Handshake<'a> {
             feature_level: limits::FEATURE_LEVEL,
             time_ms: self.gateway.0.env.now_ms(),
             allows_bulk_connection: false,
+            supports_fetch_sequences: true,
         };
         let mut broker = self.gateway.broker_for(self.caller.clone(), self.pools);
         // TLS accepts the certificate of a disabled user. Clients would retry if the connection were just closed.

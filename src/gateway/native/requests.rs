@@ -13,14 +13,14 @@ use highwater_broker::{
 };
 use highwater_protocol::{
     advice::Advice,
-    api::{Code, Done, Kind, Message, Refused},
+    api::{Code, Done, Fetched, Kind, Message, Refused},
     batch::{self, Batch, BatchError},
     limits,
     types::{queue_options::options_up_to, settings::is_queue_setting},
     types::{roles::remove_roles, security::Principal},
-    wire::Frame,
+    wire::{Frame, sequence::FetchSequences},
 };
-use std::time::Duration;
+use std::{rc::Rc, time::Duration};
 use tokio::{sync::mpsc, time::timeout};
 
 /// Timeout for a response about metadata, offsets, consumer groups or leases. The wait that a heartbeat asks for is
@@ -33,6 +33,7 @@ const HEARTBEAT_WAIT_MAX: Duration = Duration::from_secs(300);
 pub(super) struct RequestDispatcher {
     pub(super) broker: Broker,
     pub(super) session: Session,
+    pub(super) fetch_sequences: Rc<FetchSequences>,
     /// Owner of the work-queue records that are leased to this connection.
     pub(super) holder: Leaseholder,
     /// Owner of this connection's reply destinations.
@@ -86,6 +87,27 @@ impl RequestDispatcher {
             Message::ImportPartition(import) => {
                 let imported = self.broker.clone().import_partition(import, body);
                 with_timeout(CONTROL_REQUEST_TIMEOUT, Some(permit), async move { imported.await.map(Response::new) })
+            }
+            Message::Fetch(mut fetch) if fetch.sequence != 0 => {
+                let sequences = self.fetch_sequences.clone();
+                let session = self.session.clone();
+                let stream_id = self.stream_id;
+                deferred_response(async move {
+                    // The control pool bounds the request's memory until the session does.
+                    let turn = sequences.take_turn(&mut fetch).await;
+                    drop(permit);
+                    let Some(turn) = turn else { return Response::new(Fetched::default()) };
+
+                    let (slot, polled) = ReplySlot::channel();
+                    session.fetch(stream_id, fetch, slot);
+                    match polled.await {
+                        Ok(mut polled) => {
+                            turn.finish(&mut polled.fetched);
+                            Response { message: polled.fetched.into(), body: polled.body, permit: polled.permit }
+                        }
+                        Err(error) => error.into(),
+                    }
+                })
             }
             Message::Fetch(fetch) => {
                 let (slot, polled) = ReplySlot::channel();

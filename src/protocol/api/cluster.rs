@@ -44,6 +44,9 @@ pub struct Welcome {
     /// release 0.1.4.
     #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
     pub allows_bulk_connection: bool,
+    /// Whether `Fetch` may have a `sequence`.
+    #[serde(rename = "s", default, skip_serializing_if = "std::ops::Not::not")]
+    pub supports_fetch_sequences: bool,
 }
 
 /// Requests nodes, topics and leaders.

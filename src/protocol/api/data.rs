@@ -80,6 +80,10 @@ pub struct Fetch {
     /// `append_times`. Older releases ignore it.
     #[serde(rename = "c", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
+    /// Id of a sequence, or 0. Its fetches do not wait, and each continues after the last one on the connection. After
+    /// an error or an oversized batch, they return nothing.
+    #[serde(rename = "s", default, skip_serializing_if = "crate::types::is_zero")]
+    pub sequence: u64,
 }
 
 /// What a [`Fetch`] returns of transactions.
@@ -134,6 +138,9 @@ pub struct Fetched {
     /// For a copy, the times at which the records of each of `partitions` were appended.
     #[serde(rename = "a", default, skip_serializing_if = "Vec::is_empty")]
     pub append_times: Vec<AppendTimes>,
+    /// In a sequence, where each of `partitions` starts. Apply responses in that order.
+    #[serde(rename = "s", default, skip_serializing_if = "Vec::is_empty")]
+    pub start_offsets: Vec<u64>,
 }
 
 /// Records or error of one partition, with its log start and high watermark.
@@ -157,7 +164,7 @@ pub struct FetchedPartition {
     /// Length of the partition's batches in the body, in bytes.
     #[serde(rename = "n", default)]
     pub bytes: u32,
-    /// The offset at which to continue, if the node applied a filter or skipped offsets without a committed record.
+    /// The offset at which to continue, after a filter, skipped offsets, or in a sequence.
     /// The body has all records below it that the client is to get, and may be empty.
     #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
     pub next_offset: Option<u64>,

@@ -25,6 +25,7 @@ pub mod pace;
 pub mod quic;
 #[cfg(any(test, feature = "testing"))]
 pub mod samples;
+pub mod sequence;
 #[cfg(feature = "net")]
 pub mod socket;
 mod stream;

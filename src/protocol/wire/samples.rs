@@ -69,6 +69,7 @@ pub fn samples() -> Vec<Message> {
         .into(),
         Fetch {
             is_copy: false,
+            sequence: 0,
             wait_ms_max: 500,
             bytes_min: 1,
             records_min: 2,
@@ -80,6 +81,7 @@ pub fn samples() -> Vec<Message> {
         .into(),
         Fetched {
             append_times: Vec::new(),
+            start_offsets: Vec::new(),
             throttled_ms: 0,
             partitions: vec![
                 fetched_partition(),

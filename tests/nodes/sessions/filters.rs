@@ -280,3 +280,30 @@ fn invalid_filter_in_a_fetch_or_subscription_is_rejected_with_its_position() {
         assert_eq!(receive(&mut stream).await.0.error, Some(rejection));
     });
 }
+
+#[test]
+fn fetches_of_a_sequence_continue_each_other_with_and_without_a_filter() {
+    TestCluster::builder().seed(1).run(|cluster| async move {
+        let client = create_topic(&cluster, 1).await;
+        let matching: Vec<u64> = (0..200).filter(|offset| offset % 10 != 3).collect();
+        for first in (0..200).step_by(10) {
+            produce(&client, 0, Compression::None, first..first + 10, &matching).await;
+        }
+
+        let (_connection, mut stream, partition) = connect(&cluster, &client).await;
+        for (sequence, filter, expected) in [(1, "", (0..200).collect::<Vec<u64>>()), (2, FILTER, matching)] {
+            let mut read = Vec::new();
+            while read.len() < expected.len() {
+                send(&mut stream, Fetch { sequence, bytes_max: 4_096, ..fetch(&partition, 0, filter) }).await;
+                let (response, offsets) = receive(&mut stream).await;
+                assert!(response.next_offset > offsets.last().copied() && offsets.len() < 100, "{response:?}");
+                read.extend(offsets);
+            }
+            assert_eq!(read, expected);
+        }
+
+        let builder = client.consumer().fetch_bytes_max(4_096);
+        let mut consumer = builder.assign([(ORDERS, 0, Position::Earliest)]).await.unwrap();
+        assert!(poll_to(&mut consumer, 1, 200).await.iter().map(offset_of).eq(0..200));
+    });
+}

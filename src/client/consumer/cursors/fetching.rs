@@ -81,6 +81,18 @@ impl PartitionCursors {
         (targets, next_due)
     }
 
+    /// Whether records from `target` on would leave a gap after those that were fetched.
+    pub(in crate::consumer) fn is_ahead(&self, target: FetchTarget) -> bool {
+        let cursor = self.by_partition.get(&target.partition);
+        cursor.is_some_and(|cursor| cursor.version == target.version && cursor.fetch_from < target.offset)
+    }
+
+    /// Whether a partition has records that are not fetched yet, and may fill the buffer with them.
+    pub(in crate::consumer) fn wants_several_fetches(&self, partition: TopicPartition) -> bool {
+        let cursor = self.by_partition.get(&partition);
+        !self.is_concurrent && cursor.is_some_and(|cursor| cursor.fetch_from < cursor.high_watermark)
+    }
+
     fn cursor_at_version(&mut self, partition: TopicPartition, version: u64) -> Option<&mut PartitionCursor> {
         self.by_partition.get_mut(&partition).filter(|cursor| cursor.version == version)
     }

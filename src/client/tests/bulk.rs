@@ -145,6 +145,37 @@ async fn consumer_continues_in_order_on_the_main_connection_when_the_bulk_connec
 }
 
 #[tokio::test(start_paused = true)]
+async fn consumer_with_a_connection_quota_opens_no_bulk_connection() {
+    let prepare = |main: &FakeCluster, _: &FakeCluster| main.with_state(|state| state.has_connection_quota = true);
+    let mut fixture = Fixture::start(LARGE_RECORD_BYTES, prepare).await;
+    fixture.read(0..RECORDS).await;
+    assert!(fixture.bulk_dials.lock().is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_returns_to_the_main_connection_when_the_bulk_connection_is_slow() {
+    let one_megabit = |_: &FakeCluster, bulk: &FakeCluster| bulk.with_state(|state| state.bandwidth = Some(125_000));
+    let mut fixture = Fixture::start(LARGE_RECORD_BYTES, one_megabit).await;
+    // The bulk connection is established while the prefetch buffer is full.
+    sleep(Duration::from_millis(100)).await;
+    let started = Instant::now();
+    fixture.read(0..RECORDS).await;
+
+    assert!(fixture.bulk_fetches() > 0);
+    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_opens_a_bulk_connection_when_only_its_fetches_together_reach_the_rate() {
+    let delay = |main: &FakeCluster, _: &FakeCluster| {
+        main.with_state(|state| state.fetch_delays = [Duration::from_millis(60)].into());
+    };
+    let mut fixture = Fixture::start(LARGE_RECORD_BYTES, delay).await;
+    fixture.read(0..RECORDS).await;
+    assert_eq!(fixture.bulk_dials.lock().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn client_closes_its_bulk_connection_when_it_is_closed() {
     let mut fixture = Fixture::start(LARGE_RECORD_BYTES, |_, _| ()).await;
     fixture.read(0..RECORDS / 2).await;

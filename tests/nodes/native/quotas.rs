@@ -293,6 +293,22 @@ fn connection_over_the_quota_is_rejected_until_another_closes() {
 }
 
 #[test]
+fn only_a_client_without_a_connection_quota_is_allowed_a_bulk_connection() {
+    with_clients(0, async |cluster, client, _noisy| {
+        set_quota(&client, QuotaKind::Connections, Some(5)).await;
+        for (name, is_allowed) in [(NOISY, false), ("quiet", true)] {
+            let connection = cluster.node(NodeId(1)).unwrap().local();
+            let mut stream = connection.open().await.unwrap();
+            let hello = Hello { version_min: 1, version_max: 1, client_name: name.into() };
+            stream.sender.send(vec![Frame::new(0, hello)]).await.unwrap();
+            let response = stream.receiver.receive().await.unwrap().message;
+            let Message::Welcome(welcome) = response else { panic!("{response:?}") };
+            assert_eq!(welcome.allows_bulk_connection, is_allowed, "{name}");
+        }
+    });
+}
+
+#[test]
 fn clients_of_all_reachable_nodes_are_listed_and_the_other_nodes_are_named() {
     TestCluster::builder().seed(34).run(async |cluster| {
         let client = cluster.client().await;

@@ -12,12 +12,17 @@ struct Consumer {
     session_id: i32,
     epoch: i32,
     max_bytes: i32,
+    rack: &'static str,
 }
 
 impl Consumer {
     /// Opens a session at offset 0 of empty partitions, and fetches until no partition has news.
     async fn open(fixture: &Fixture, partitions: &[Partition]) -> Self {
-        let mut consumer = Self { kafka: fixture.connect(), session_id: 0, epoch: 0, max_bytes: 1 << 20 };
+        Self::open_in_rack(fixture.connect(), "", partitions).await
+    }
+
+    async fn open_in_rack(kafka: Connection, rack: &'static str, partitions: &[Partition]) -> Self {
+        let mut consumer = Self { kafka, session_id: 0, epoch: 0, max_bytes: 1 << 20, rack };
         let offsets: Vec<_> = partitions.iter().map(|partition| (*partition, 0)).collect();
         assert_eq!(contents(&consumer.fetch(&offsets).await), vec![""; partitions.len()]);
         assert!(consumer.fetch(&[]).await.is_empty());
@@ -28,6 +33,7 @@ impl Consumer {
         let mut request: FetchRequest = self.kafka.fetch_request(VERSION, offsets);
         (request.session_id, request.session_epoch) = (self.session_id, self.epoch);
         (request.min_bytes, request.max_bytes, request.max_wait_ms) = (1, self.max_bytes, 3_000);
+        request.rack_id = self.rack.into();
         let response = self.kafka.request(VERSION, request).await;
         assert_eq!(response.error_code, 0);
         (self.session_id, self.epoch) = (response.session_id, self.epoch + 1);
@@ -101,4 +107,37 @@ fn kafka_fetch_session_at_its_byte_limit_serves_every_partition() {
         }
         assert!("abcd".chars().all(|value| served.contains(value)), "{served}");
     });
+}
+
+/// A follower that has had no reader for a minute learns of commits late.
+#[test]
+fn kafka_fetch_session_at_a_follower_gets_a_record_promptly_after_a_quiet_minute() {
+    on_cluster(
+        3,
+        |_| (),
+        async |fixture| {
+            let leader = fixture.leader(ORDERS_0).await;
+            let follower = fixture.cluster.nodes().find(|node| *node != leader).unwrap();
+            let mut producer = fixture.connect_to(leader);
+            let mut consumer = Consumer::open_in_rack(fixture.connect_to(follower), "nearby", &[ORDERS_0]).await;
+
+            for offset in 0..2 {
+                let offsets = [(ORDERS_0, offset)];
+                let quiet_since = clock::now();
+                consumer.fetch(&offsets).await;
+                while quiet_since.elapsed().as_secs() < 70 {
+                    assert!(consumer.fetch(&[]).await.is_empty());
+                }
+
+                let produce = async {
+                    sleep_ms(10).await;
+                    producer.produce(&[(ORDERS_0, records("a"))]).await;
+                    clock::now()
+                };
+                let (fetched, acknowledged_at) = tokio::join!(consumer.fetch(&[]), produce);
+                assert_eq!(contents(&fetched), ["a"]);
+                assert!(acknowledged_at.elapsed().as_millis() < 50, "{:?}", acknowledged_at.elapsed());
+            }
+        },
+    );
 }

@@ -147,7 +147,12 @@ impl ConnectionPool {
         self.host.spawn(Box::pin(async move {
             let run = async {
                 let may_follow = match detached.dial(Some(node), &address).await {
-                    Ok(connection) => bulk.offer(node, connection).await,
+                    Ok(connection) if connection.welcome.allows_bulk_connection => bulk.offer(node, connection).await,
+                    // A quota was set after the main connection's handshake.
+                    Ok(connection) => {
+                        connection.close();
+                        false
+                    }
                     Err(error) => {
                         tracing::debug!(%node, %error, "no connection for bulk reads; using the main connection");
                         false

@@ -153,6 +153,15 @@ async fn consumer_with_a_connection_quota_opens_no_bulk_connection() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn consumer_uses_no_bulk_connection_when_a_quota_was_set_after_it_connected() {
+    let prepare = |_: &FakeCluster, bulk: &FakeCluster| bulk.with_state(|state| state.has_connection_quota = true);
+    let mut fixture = Fixture::start(LARGE_RECORD_BYTES, prepare).await;
+    sleep(Duration::from_millis(100)).await;
+    fixture.read(0..RECORDS).await;
+    assert_eq!((fixture.bulk_dials.lock().len(), fixture.bulk_fetches()), (1, 0));
+}
+
+#[tokio::test(start_paused = true)]
 async fn consumer_returns_to_the_main_connection_when_the_bulk_connection_is_slow() {
     let one_megabit = |_: &FakeCluster, bulk: &FakeCluster| bulk.with_state(|state| state.bandwidth = Some(125_000));
     let mut fixture = Fixture::start(LARGE_RECORD_BYTES, one_megabit).await;

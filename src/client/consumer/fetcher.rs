@@ -309,7 +309,7 @@ impl Fetcher {
         let obsolete: Vec<_> =
             self.fetches.iter().filter(|(_, in_flight)| is_obsolete(in_flight)).map(|(id, _)| *id).collect();
         obsolete.into_iter().for_each(|id| self.abort_fetch(id));
-        self.drop_stranded_responses();
+        self.drop_orphaned_responses();
 
         let node_count = by_node.len();
         let last_node = self.last_fetched_node.filter(|_| !Bug::FirstNodeOnly.is_injected());

@@ -147,11 +147,11 @@ impl Fetcher {
     }
 
     /// Drops the held responses whose predecessor has failed or was aborted.
-    pub(super) fn drop_stranded_responses(&mut self) {
+    pub(super) fn drop_orphaned_responses(&mut self) {
         let is_awaited =
             |sequence| self.fetches.values().any(|fetch| fetch.sequence == sequence && fetch.response.is_none());
-        let stranded = self.fetches.iter().filter(|(_, fetch)| fetch.response.is_some() && !is_awaited(fetch.sequence));
-        let stranded: Vec<u64> = stranded.map(|(id, _)| *id).collect();
-        stranded.into_iter().for_each(|id| self.abort_fetch(id));
+        let orphaned = self.fetches.iter().filter(|(_, fetch)| fetch.response.is_some() && !is_awaited(fetch.sequence));
+        let orphaned: Vec<u64> = orphaned.map(|(id, _)| *id).collect();
+        orphaned.into_iter().for_each(|id| self.abort_fetch(id));
     }
 }

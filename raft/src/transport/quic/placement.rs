@@ -8,12 +8,9 @@ use crate::{NodeId, env::ENDPOINTS_MAX};
 /// Returns which of `count` runtimes has the work of `key`, such as a Raft group's id. The network sends the key's
 /// messages from that runtime, if it has an endpoint.
 pub fn runtime_for_key(key: u64, count: usize) -> usize {
-    hash(key) % count
-}
-
-/// Fibonacci hashing: neighbouring Raft groups of a topic land on different runtimes whatever their stride.
-fn hash(key: u64) -> usize {
-    usize::try_from(key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32).unwrap_or(0)
+    // Fibonacci hashing. Its high bits spread the neighbouring Raft groups of a topic evenly, whatever their stride.
+    let fraction = key.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
+    usize::try_from((fraction * count as u64) >> 32).unwrap_or(0)
 }
 
 /// The spread of one lane's messages over connections.
@@ -37,7 +34,7 @@ impl Placement {
     pub(super) fn connection_for(self, key: u64) -> usize {
         match runtime_for_key(key, self.runtimes) {
             runtime if runtime < self.connections() => runtime,
-            _ => hash(key) / self.runtimes % self.connections(),
+            _ => runtime_for_key(key, self.runtimes * self.connections()) % self.connections(),
         }
     }
 
@@ -50,6 +47,15 @@ impl Placement {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn consecutive_keys_give_no_runtime_more_than_one_above_its_share() {
+        for first in 1024..1224 {
+            let mut counts = [0; 15];
+            (first..first + 48).for_each(|key| counts[runtime_for_key(key, 15)] += 1);
+            assert!(counts.iter().all(|count| *count <= 4), "from {first}: {counts:?}");
+        }
+    }
 
     #[test]
     fn keys_are_spread_evenly_over_connections_and_prefer_their_own_runtime() {

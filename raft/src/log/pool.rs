@@ -1,14 +1,17 @@
-//! A pool of threads that wait for the disk. It grows with the number of concurrent jobs, so an idle node stays small.
+//! A pool of threads that wait for the disk. It grows and shrinks with its jobs, so an idle node stays small.
 //!
 //! **Invariant:** jobs start in the order of their submission.
 
 use crate::env::Env;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::{Mutex, MutexGuard};
-use std::{collections::VecDeque, io, panic::AssertUnwindSafe, sync::Arc};
+use std::{collections::VecDeque, io, panic::AssertUnwindSafe, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
 
 type Job = BoxFuture<'static, ()>;
+
+/// Time without a job after which a thread exits, and frees its buffers and its part of the heap.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Threads that exit once the pool is dropped and its jobs are done.
 pub(super) struct ThreadPool {
@@ -24,6 +27,7 @@ struct PoolState {
     /// The last one has run most recently, so its buffers are in the CPU's caches.
     idle: Vec<oneshot::Sender<Job>>,
     threads: usize,
+    threads_min: usize,
     is_closed: bool,
 }
 
@@ -32,8 +36,9 @@ impl ThreadPool {
         Self { env: env.clone(), name, threads_max, state: Arc::default() }
     }
 
-    /// Starts `count` threads ahead of their jobs.
+    /// Starts `count` threads ahead of their jobs, and keeps that many.
     pub(super) fn with_threads(self, count: usize) -> io::Result<Self> {
+        self.state.lock().threads_min = count;
         for _ in 0..count {
             self.state.lock().threads += 1;
             self.spawn_thread()?;
@@ -94,7 +99,7 @@ impl ThreadPool {
 }
 
 async fn next_job(state: &Mutex<PoolState>) -> Option<Job> {
-    let job = {
+    let mut job = {
         let mut state = state.lock();
         if state.is_closed || !state.queue.is_empty() {
             return state.queue.pop_front();
@@ -103,6 +108,20 @@ async fn next_job(state: &Mutex<PoolState>) -> Option<Job> {
         state.idle.push(sender);
         job
     };
+    if let Ok(job) = tokio::time::timeout(IDLE_TIME_MAX, &mut job).await {
+        return job.ok();
+    }
+
+    // Jobs are sent under the lock, so none arrives after this check.
+    {
+        let mut state = state.lock();
+        if job.is_empty() && state.threads > state.threads_min {
+            drop(job);
+            state.threads -= 1;
+            state.idle.retain(|sender| !sender.is_closed());
+            return None;
+        }
+    }
     job.await.ok()
 }
 
@@ -127,6 +146,24 @@ mod tests {
         let wait = |barrier: Arc<Barrier>| pool.run(async move { barrier.wait().await });
         try_join_all(std::iter::repeat_n(barrier, 9).map(wait)).await.unwrap();
         assert_eq!(pool.state.lock().threads, 3);
+    }
+
+    #[tokio::test]
+    async fn idle_pool_shrinks_to_its_minimum_and_grows_again() {
+        let pool = ThreadPool::new(&Env::real(), "test-pool", 3).with_threads(1).unwrap();
+        for _ in 0..2 {
+            let barrier = Arc::new(Barrier::new(3));
+            let wait = |barrier: Arc<Barrier>| pool.run(async move { barrier.wait().await });
+            try_join_all(std::iter::repeat_n(barrier, 3).map(wait)).await.unwrap();
+
+            let shrunk = async {
+                while pool.state.lock().threads > 1 {
+                    tokio::time::sleep(IDLE_TIME_MAX / 10).await;
+                }
+            };
+            tokio::time::timeout(60 * IDLE_TIME_MAX, shrunk).await.unwrap();
+            assert_eq!(pool.state.lock().threads, 1);
+        }
     }
 
     #[tokio::test]

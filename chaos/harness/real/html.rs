@@ -1,11 +1,11 @@
-//! A self-contained HTML report: the verdict, and throughput and latency over time with the faults marked.
+//! A self-contained HTML report: the verdict, and throughput, latency and memory over time with the faults marked.
 
-use super::Report;
+use super::{MemorySamples, Report};
 use highwater_checker::history::{EventKind, History};
 use std::{fmt::Write as _, time::Duration};
 
 /// The time of a record's acknowledgement since the start of the run, and its latency.
-pub(super) type AckSample = (Duration, Duration);
+type AckSample = (Duration, Duration);
 
 const WIDTH: f64 = 1_060.0;
 const HEIGHT: f64 = 220.0;
@@ -15,8 +15,12 @@ const MARGIN_BOTTOM: f64 = 24.0;
 const MARGIN_TOP: f64 = 14.0;
 
 /// Suffixes by which a fault event's text is recognised as the end of a fault rather than its start.
-const RECOVERY_MESSAGE_SUFFIXES: [&str; 4] =
-    ["was resumed", "was healed", "was restarted", "has free disk space again"];
+const RECOVERY_MESSAGE_SUFFIXES: [&str; 6] =
+    ["was resumed", "was healed", "was restarted", "has free disk space again", "has fast syncs again", ": done"];
+
+/// The colours of the nodes' lines. Each is legible in both themes.
+const NODE_COLOURS: [&str; 8] =
+    ["#2f86d1", "#d9822b", "#a265d6", "#17a2a2", "#d6569b", "#8f9a1c", "#a87858", "#7f8b99"];
 
 const STYLE: &str = "\
 :root{color-scheme:light dark;--ink:#1c2430;--soft:#68727f;--line:#d9dee5;--paper:#fff;--sea:#1769aa;--foam:#8cc4ee;--bad:#c2321f;--good:#1c7c4a}\
@@ -25,15 +29,20 @@ body{font:15px/1.5 system-ui,sans-serif;color:var(--ink);background:var(--paper)
 h1{font-size:1.4rem;margin:0}h2{font-size:1rem;margin:1.6rem 0 .3rem}\
 .line{font:14px/1.6 ui-monospace,monospace;border-left:4px solid;padding:.4rem .8rem;margin:1rem 0}\
 .good{border-color:var(--good)}.bad{border-color:var(--bad)}\
-p,td{color:var(--soft)}figure{margin:0;overflow-x:auto}svg{width:100%;min-width:900px;height:auto}text{font:11px system-ui,sans-serif;fill:var(--soft)}\
+p,td,li{color:var(--soft)}span{white-space:nowrap}figure{margin:0;overflow-x:auto}svg{width:100%;min-width:900px;height:auto}text{font:11px system-ui,sans-serif;fill:var(--soft)}\
 table{border-collapse:collapse}td{padding:.1rem 1rem .1rem 0}td:first-child{text-align:right;font-variant-numeric:tabular-nums}";
 
-/// The timeline of a run: acknowledgements and faults.
+/// The timeline of a run: acknowledgements, faults and memory.
 #[derive(Default)]
-pub(super) struct Timeline {
-    acked: Vec<AckSample>,
+pub struct Timeline {
+    /// Each acknowledgement's time since the start, and its latency.
+    pub acked: Vec<AckSample>,
     /// Each fault's time in microseconds since the start, and its description.
-    faults: Vec<(u64, String)>,
+    pub faults: Vec<(u64, String)>,
+    /// The memory of the nodes.
+    pub memory: MemorySamples,
+    /// What else the run has checked, a sentence each.
+    pub checks: Vec<String>,
 }
 
 impl Timeline {
@@ -42,13 +51,13 @@ impl Timeline {
             EventKind::Fault { text } => Some((event.at, text.clone())),
             _ => None,
         });
-        Self { acked, faults: faults.collect() }
+        Self { acked, faults: faults.collect(), ..Self::default() }
     }
 }
 
 /// Renders the report as an HTML page with the title `about`.
-pub(super) fn render_page(about: &str, report: &Report, timeline: &Timeline) -> String {
-    let Timeline { acked, faults } = timeline;
+pub fn render_page(about: &str, report: &Report, timeline: &Timeline) -> String {
+    let Timeline { acked, faults, memory, checks } = timeline;
     let second = |at: &Duration| usize::try_from(at.as_secs()).unwrap_or(0);
     // The partial second in which the load ends is left out: plotted as a whole second it would look like an outage.
     let seconds = acked.iter().map(|(at, _)| second(at)).max().unwrap_or(0).max(1);
@@ -88,16 +97,40 @@ pub(super) fn render_page(about: &str, report: &Report, timeline: &Timeline) -> 
 
     page += "<h2>Records acknowledged per second</h2>";
     page += "<p><b style='color:var(--bad)'>┆</b> fault starts &emsp;<b style='color:var(--good)'>│</b> fault ends</p>";
-    page += &render_chart(&[(&rate, "var(--sea)")], faults);
+    page += &render_chart(&[(&rate, "var(--sea)")], seconds, faults);
     page += "<h2>Acknowledgement latency (ms)</h2>";
     page += "<p><b style='color:var(--sea)'>━</b> median &emsp;<b style='color:var(--foam)'>━</b> 99th percentile</p>";
-    page += &render_chart(&[(&quantile(99), "var(--foam)"), (&quantile(50), "var(--sea)")], faults);
+    page += &render_chart(&[(&quantile(99), "var(--foam)"), (&quantile(50), "var(--sea)")], seconds, faults);
+    page += &render_memory(memory, seconds, faults);
+
+    if !checks.is_empty() {
+        page += "<h2>Checks</h2><ul>";
+        for text in checks {
+            let _ = write!(page, "<li>{}", escape_html(text));
+        }
+        page += "</ul>";
+    }
 
     page += "<h2>Injected faults</h2><table>";
     for (at, text) in faults {
         let _ = write!(page, "<tr><td>{:.1} s<td>{}", micros_to_seconds(*at), escape_html(text));
     }
     page + "</table></html>\n"
+}
+
+/// Draws a line for each node; nothing if there are no samples.
+fn render_memory(memory: &MemorySamples, seconds: usize, faults: &[(u64, String)]) -> String {
+    if memory.0.is_empty() {
+        return String::new();
+    }
+
+    let mut section = String::from("<h2>Resident memory (MiB)</h2><p>");
+    let mut lines = Vec::new();
+    for ((name, values), colour) in memory.0.iter().zip(NODE_COLOURS.into_iter().cycle()) {
+        let _ = write!(section, "<span><b style='color:{colour}'>━</b> {}</span> &emsp;", escape_html(name));
+        lines.push((&values[..seconds.min(values.len())], colour));
+    }
+    section + "</p>" + &render_chart(&lines, seconds, faults)
 }
 
 #[allow(clippy::cast_precision_loss, reason = "precision is irrelevant in a plot")]
@@ -107,8 +140,8 @@ fn micros_to_seconds(micros: u64) -> f64 {
 
 /// Draws an SVG line chart over seconds, broken where there is no value, with a labelled vertical line per fault.
 #[allow(clippy::cast_precision_loss, reason = "precision is irrelevant in a plot")]
-fn render_chart(lines: &[(&Vec<Option<f64>>, &str)], faults: &[(u64, String)]) -> String {
-    let seconds = lines.iter().map(|(values, _)| values.len()).max().unwrap_or(1) as f64;
+fn render_chart(lines: &[(&[Option<f64>], &str)], seconds: usize, faults: &[(u64, String)]) -> String {
+    let seconds = seconds as f64;
     let top = round_up(lines.iter().flat_map(|(values, _)| values.iter().copied().flatten()).fold(1.0, f64::max));
     let x = |second: f64| MARGIN_LEFT + (WIDTH - MARGIN_LEFT) * (second / seconds).min(1.0);
     let y = |value: f64| MARGIN_TOP + (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM) * (1.0 - value / top);
@@ -221,7 +254,7 @@ mod tests {
         // Nothing is acknowledged in the third second.
         let acked = (0..300).filter(|n| !(100..150).contains(n));
         let acked = acked.map(|n| (Duration::from_millis(n * 20), Duration::from_millis(n))).collect();
-        let timeline = Timeline { acked, faults: vec![(2_500_000, "node 1 was killed".into())] };
+        let timeline = Timeline { acked, faults: vec![(2_500_000, "node 1 was killed".into())], ..Timeline::default() };
         let page = render_page("kills", &report, &timeline);
 
         assert!(page.contains("lost 1") && page.contains("class='line bad'") && page.contains("kill 2"));
@@ -243,11 +276,26 @@ mod tests {
         // 50 a second, for 2.1 s.
         let acked = (0..105).map(|n| (Duration::from_millis(n * 20), Duration::from_millis(1))).collect();
         let faults = vec![(500_000, "node 1 was killed".into()), (900_000, "node 1 was restarted".into())];
-        let page = render_page("kills", &Report::default(), &Timeline { acked, faults });
+        let page = render_page("kills", &Report::default(), &Timeline { acked, faults, ..Timeline::default() });
 
         assert_eq!(page.matches("d='M562.0 14.0h0L1060.0 14.0'").count(), 3, "{page}");
         assert!(page.contains("'3 3'><title>node 1 was killed"));
         assert!(page.contains("'var(--good)'><title>node 1 was restarted"));
+    }
+
+    #[test]
+    fn chaos_html_report_draws_memory_on_the_time_axis_of_the_load_and_keeps_names_as_text() {
+        let name = "<img src=x>";
+        let timeline = Timeline {
+            acked: vec![(Duration::from_secs(2), Duration::ZERO)],
+            faults: vec![(0, name.into())],
+            memory: MemorySamples([(name.into(), vec![Some(25.0), Some(50.0), Some(900.0)])].into()),
+            checks: vec![name.into()],
+        };
+        let page = render_page(name, &Report::default(), &timeline);
+
+        assert!(page.contains("d='M562.0 105.0h0L1060.0 14.0' fill=none stroke='#2f86d1'"), "{page}");
+        assert!(page.contains("</b> &lt;img src=x&gt;</span>") && !page.contains("<img"));
     }
 
     #[test]

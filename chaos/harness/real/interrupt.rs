@@ -11,7 +11,7 @@ pub struct Interrupted {
 
 /// Waits for Ctrl-C or SIGTERM. From the first poll on, these signals no longer end this process at once, so that it
 /// can stop its nodes first: those have their own process groups and would outlive it.
-pub(super) async fn wait_for_signal() -> Interrupted {
+pub async fn wait_for_signal() -> Interrupted {
     let signals = (signal(SignalKind::interrupt()), signal(SignalKind::terminate()));
     let (Ok(mut interrupt), Ok(mut terminate)) = signals else { return std::future::pending().await };
     let code = tokio::select! {

@@ -18,6 +18,7 @@ mod html;
 mod injector;
 mod interrupt;
 mod load;
+mod memory;
 mod namespaces;
 mod net;
 mod node_events;
@@ -30,10 +31,13 @@ mod scenario;
 mod slow_syncs;
 
 pub use cluster::find_cluster_file;
-pub use interrupt::Interrupted;
+pub use html::{Timeline, render_page};
+pub use interrupt::{Interrupted, wait_for_signal};
+pub use memory::MemorySamples;
 pub use recovery::{Impact, Recovery};
 pub use report::Report;
 pub use scenario::{Capability, Fault, FaultTarget, Network, Port, Scenario, Step};
+pub use slow_syncs::SyncDelay;
 
 use anyhow::Context as _;
 use cluster::{ManagedCluster, TargetCluster};
@@ -44,15 +48,14 @@ use highwater_protocol::{
     tls::{self, Identity, Roots},
     types::{Position, TopicName, units::parse_seconds},
 };
-use html::Timeline;
 use injector::{FaultInjector, InjectionResults};
-use interrupt::wait_for_signal;
 use load::Load;
 use namespaces::Namespaces;
 use net::ClusterNetwork;
 use node_events::NodeEventFiles;
 use proxy::Proxies;
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     rc::Rc,
@@ -115,7 +118,7 @@ pub struct Args {
     /// Write the history to this file, as one JSON event per line
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
-    /// Write plots of throughput and latency, with the faults marked, to this file
+    /// Write plots of throughput, latency and memory, with the faults marked, to this file
     #[arg(long, value_name = "FILE", default_value = "highwater-chaos.html")]
     pub html: PathBuf,
     /// Print the result as JSON
@@ -185,7 +188,7 @@ pub async fn run(args: Args) -> anyhow::Result<Result<Report, Interrupted>> {
         }
     };
 
-    match std::fs::write(&args.html, html::render_page(&scenario.about, &report, &timeline)) {
+    match std::fs::write(&args.html, render_page(&scenario.about, &report, &timeline)) {
         Ok(()) => eprintln!("plots: {}", args.html.display()),
         Err(error) => report.failures.push(format!("failed to write {}: {error}", args.html.display())),
     }
@@ -310,7 +313,11 @@ async fn run_and_check(
     unavailable: BTreeSet<Capability>,
 ) -> (Report, Timeline) {
     let mut injector = FaultInjector::new(scenario, target, &load, unavailable);
-    let load_result = inject_under_load(scenario, target, &load, &mut injector, duration).await;
+    let memory = RefCell::default();
+    let load_result = tokio::select! {
+        result = inject_under_load(scenario, target, &load, &mut injector, duration) => result,
+        never = memory::watch(target, load.started_at(), &memory) => never,
+    };
     let restart_result = injector.restart_exited_nodes();
     let InjectionResults { gaps, faults, mut failures, recoveries } = injector.results;
 
@@ -338,7 +345,7 @@ async fn run_and_check(
         ..Report::from_verdict(checker::check(&history))
     };
     report.check_faults_injected(scenario);
-    (report, Timeline::new(&history, load.ack_samples()))
+    (report, Timeline { memory: memory.into_inner(), ..Timeline::new(&history, load.ack_samples()) })
 }
 
 /// Stops the nodes and merges their internal events into the history; returns the number of those events.

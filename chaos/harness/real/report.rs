@@ -64,7 +64,7 @@ pub struct Report {
 
 impl Report {
     /// Builds a report from the checker's verdict.
-    pub(super) fn from_verdict(verdict: Verdict) -> Self {
+    pub fn from_verdict(verdict: Verdict) -> Self {
         let lost = verdict.count("lost write") + verdict.count("unseen");
         let duplicated = verdict.count("duplicate");
         let reordered = verdict.count("reordered");

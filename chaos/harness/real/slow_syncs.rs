@@ -9,16 +9,16 @@ use tokio::runtime::Handle;
 
 /// The time that is added to each sync of one node. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct SyncDelay(Arc<Mutex<Duration>>);
+pub struct SyncDelay(Arc<Mutex<Duration>>);
 
 impl SyncDelay {
     /// Applies from the next sync on.
-    pub(super) fn set(&self, delay: Duration) {
+    pub fn set(&self, delay: Duration) {
         *self.0.lock() = delay;
     }
 
     /// Runs `action`, and applies the delay to the processes that it starts.
-    pub(super) fn apply_to<T: Send>(&self, action: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    pub fn apply_to<T: Send>(&self, action: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         let runtime = Handle::current();
         let filtered = || {
             let _context = runtime.enter();

@@ -132,6 +132,11 @@ impl<H: QueueHarness> Workload<'_, H> {
         !self.harness.faults_stopped() && by_chance(self.harness.env(), one_in)
     }
 
+    /// Whether a client that connected after this many switchovers still has work to do.
+    fn keeps_client(&self, switchovers: u32) -> bool {
+        !self.is_drained.get() && self.harness.switchovers() == switchovers
+    }
+
     /// Records that a record was received, and returns its id as the source of an output.
     fn receive(&self, process: u32, record: &Delivery) -> Option<u64> {
         let (id, _) = parse_ids(record.value.as_deref().unwrap_or_default());
@@ -141,26 +146,32 @@ impl<H: QueueHarness> Workload<'_, H> {
 
     async fn produce(&self, process: u32) {
         let env = self.harness.env();
+        let mut switchovers = self.harness.switchovers();
         let mut client = self.harness.connect(process).await;
         while !self.harness.faults_stopped() {
+            if std::mem::replace(&mut switchovers, self.harness.switchovers()) != switchovers {
+                client.close();
+                client = self.harness.connect(process).await;
+            }
             let topic = || if by_chance(env, 2) { TransactionTopic::Input } else { TransactionTopic::Jobs };
             let outputs = (0..=env.random_below(5)).map(|_| (topic(), None)).collect();
             if self.transact(process, &client, client.transaction(), outputs).await == Fate::Crashes {
                 client = self.harness.connect(process).await;
             }
-            sleep(Duration::from_millis(env.random_below(150))).await;
+            sleep(Duration::from_millis(env.random_below(150)) + self.harness.transaction_pause()).await;
         }
         client.close();
     }
 
     async fn copy(&self, process: u32) {
         while !self.is_drained.get() {
+            let switchovers = self.harness.switchovers();
             let client = self.harness.connect(process).await;
             let builder = client.consumer().start(Position::Earliest).session(TIMEOUT);
             let joined = builder.poll_records_max(BATCH_RECORDS_MAX).join(COPIERS, [name_of(TransactionTopic::Input)]);
             let mut consumer = joined.await.ok();
 
-            while let Some(consumer) = consumer.as_mut().filter(|_| !self.is_drained.get()) {
+            while let Some(consumer) = consumer.as_mut().filter(|_| self.keeps_client(switchovers)) {
                 let Ok(batch) = timeout(RETRY_DELAY, consumer.batch()).await else { continue };
                 let Ok(batch) = batch else { break };
                 let outputs = batch.iter().map(|it| (TransactionTopic::Copies, self.receive(process, it))).collect();
@@ -178,11 +189,12 @@ impl<H: QueueHarness> Workload<'_, H> {
 
     async fn work(&self, process: u32) {
         while !self.is_drained.get() {
+            let switchovers = self.harness.switchovers();
             let mut client = self.harness.connect(process).await;
             let worker = client.worker(worker_group(self.harness)).topics([name_of(TransactionTopic::Jobs)]);
             let mut stream = worker.concurrency(BATCH_RECORDS_MAX).jobs().await.ok();
 
-            while let Some(stream) = stream.as_mut().filter(|_| !self.is_drained.get()) {
+            while let Some(stream) = stream.as_mut().filter(|_| self.keeps_client(switchovers)) {
                 let Ok(jobs) = timeout(RETRY_DELAY, stream.batch(BATCH_RECORDS_MAX)).await else { continue };
                 let Some(Ok(jobs)) = jobs else { break };
                 let outputs = jobs.iter().map(|it| (TransactionTopic::Results, self.receive(process, &it.record)));

@@ -10,6 +10,7 @@ pub mod age;
 #[cfg(any(test, feature = "injected-bugs"))]
 pub mod injected_bugs;
 pub mod observe;
+pub mod rehearsal;
 pub mod scripted_kafka;
 pub mod sim;
 pub mod soak;

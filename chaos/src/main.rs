@@ -9,7 +9,7 @@ use highwater_chaos::injected_bugs;
 use highwater_chaos::{
     age, checker,
     history::History,
-    observe,
+    observe, rehearsal,
     sim::{self, Script, SeedSet},
     soak,
 };
@@ -36,6 +36,11 @@ enum Command {
     /// Run one node of a scenario: the same as `highwater serve`
     #[command(hide = true, disable_help_flag = true)]
     Serve(ForwardedArgs),
+    /// Take real nodes and clients through upgrades, faults, switchovers and a restore, and account for every record
+    Rehearse(rehearsal::Args),
+    /// Run the rehearsal's service, which embeds a node
+    #[command(hide = true)]
+    Service { config: PathBuf },
     /// Simulate whole clusters in virtual time, one per random seed
     Sim(SimArgs),
     /// Simulate many seeds, eight per process, and report those that fail
@@ -118,13 +123,15 @@ struct SimArgs {
 
 fn main() -> ExitCode {
     let command = Args::parse().command;
-    if !matches!(command, Command::Run(_) | Command::Serve(_)) {
+    if !matches!(command, Command::Run(_) | Command::Serve(_) | Command::Service { .. }) {
         observe::install();
     }
 
     let result = match command {
         Command::Run(args) => return args.run("chaos"),
         Command::Serve(args) => return args.run("serve"),
+        Command::Rehearse(args) => rehearsal::run(&args, print_line),
+        Command::Service { config } => rehearsal::run_service(&config).map(|()| true),
         Command::Sim(sim) => simulate(&sim),
         Command::Soak(args) => soak::run(&args, print_line),
         Command::Age(args) => age::run(&args, print_line),

@@ -67,6 +67,14 @@ pub trait QueueHarness: 'static {
     fn shared_queue_name(&self) -> Option<GroupName> {
         None
     }
+    /// Returns the number of switchovers so far. After one, clients must connect again to reach the primary cluster.
+    fn switchovers(&self) -> u32 {
+        0
+    }
+    /// Returns the time that producers of transactions wait after each one, besides their random pause.
+    fn transaction_pause(&self) -> Duration {
+        Duration::ZERO
+    }
 }
 
 /// Serde helpers that write a queue mode by its name, for scripts and scenarios.

@@ -6,7 +6,7 @@ use super::{
 };
 use highwater_checker::history::{EventKind, QueueEvent};
 use highwater_client::{Acked, Client, Record};
-use std::{rc::Rc, time::Duration};
+use std::{ops::RangeFrom, rc::Rc, time::Duration};
 use tokio::task::JoinSet;
 
 /// Number of distinct keys. Jobs of one key wait for each other if the queue's mode requires it.
@@ -14,19 +14,29 @@ const DISTINCT_KEY_COUNT: u64 = 11;
 
 /// Sends numbered jobs until the run stops injecting faults, and then waits for the outstanding cancellations.
 pub async fn produce(harness: Rc<impl QueueHarness>, process: u32) {
+    let mut jobs = 1_u64..;
+    loop {
+        produce_until_switchover(&harness, process, &mut jobs).await;
+        if harness.faults_stopped() {
+            return;
+        }
+    }
+}
+
+async fn produce_until_switchover(harness: &Rc<impl QueueHarness>, process: u32, jobs: &mut RangeFrom<u64>) {
+    let switchovers = harness.switchovers();
     let client = harness.connect(process).await;
     let producer = client.producer().build();
     let workload = harness.workload();
     let env = harness.env();
 
-    let mut jobs = 1_u64..;
     let mut cancellations = JoinSet::new();
-    while !harness.faults_stopped() {
+    while !harness.faults_stopped() && harness.switchovers() == switchovers {
         let burst = usize::try_from(random_in(env, workload.burst)).unwrap_or(1);
         let mut receipts = Vec::new();
         for job in jobs.by_ref().take(burst) {
-            let delay_ms = draw_delay_ms(&*harness, job);
-            let record = build_record(&*harness, job, delay_ms);
+            let delay_ms = draw_delay_ms(&**harness, job);
+            let record = build_record(&**harness, job, delay_ms);
             let digest = job_digest(record.key.as_deref(), record.value.as_deref(), &record.headers);
             // The event comes before the clock is read, so that the history's due time is not after the record's.
             harness.record(process, EventKind::Queue(QueueEvent::Sent { job, digest, delay_ms }));

@@ -47,8 +47,13 @@ pub async fn run_worker(harness: Rc<impl QueueHarness>, process: u32) {
     }
 
     let filter = declare_filter(&*harness, process);
+    let mut switchovers = harness.switchovers();
     let mut client = harness.connect(process).await;
     while !harness.is_drained() {
+        if std::mem::replace(&mut switchovers, harness.switchovers()) != switchovers {
+            client.close();
+            client = harness.connect(process).await;
+        }
         match configure_worker(&*harness, process, &client, filter.as_deref()).jobs().await {
             Ok(jobs) => {
                 if work(&harness, process, &client, jobs).await == WorkerFate::Crashes {

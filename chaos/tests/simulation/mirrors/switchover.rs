@@ -2,8 +2,9 @@
 
 use super::{pair::*, *};
 use highwater::{
-    NewQueue, NewTopic, Record,
+    NewQueue, NewTopic, NodeId, Record,
     client::{MirrorState, Promotion, PromotionMode},
+    testing::AmqpSession,
 };
 use tokio::time::Instant;
 
@@ -78,6 +79,28 @@ fn worker_that_disconnects_during_a_switchover_does_not_hold_it_up() {
         worker.close();
         west.wait_for_state(MirrorState::Reversed).await;
         assert_eq!(west.next_job().await, "first");
+    });
+}
+
+/// Qpid JMS drains its link before it rolls back, and keeps its messages until the drain is answered.
+#[test]
+fn jms_consumer_is_drained_at_once_during_a_switchover_and_continues_if_that_is_cancelled() {
+    on_pair(async |east, west| {
+        let stream = east.cluster.node(NodeId(1)).unwrap().local_amqp();
+        let session = AmqpSession::connect(stream, "billing", None).await.unwrap();
+        let session = session.consume(&ORDERS, None).await.unwrap();
+        east.write(&ORDERS, &["held", "waiting"]).await;
+        assert_eq!(session.drain(1).await.unwrap()[0].body(), b"held");
+        west.wait_until_copied().await;
+
+        west.promote(PromotionMode::Switchover).await;
+        sleep(Duration::from_secs(5)).await;
+        assert!(timeout(Duration::from_secs(1), session.drain(1)).await.unwrap().unwrap().is_empty());
+
+        let asked_at = Instant::now();
+        assert_eq!(session.receive(1, WAIT_TIMEOUT).await.unwrap()[0].body(), b"waiting");
+        assert!(asked_at.elapsed() < Duration::from_secs(35), "{:?}", asked_at.elapsed());
+        west.wait_for_state(MirrorState::Mirroring).await;
     });
 }
 

@@ -91,8 +91,10 @@ impl Queue {
         slot: QueueReplySlot<LeaseGrant>,
         turn: &mut Turn<'_>,
     ) {
-        // A push consumer would tell its application that the queue is empty.
-        if request.holder.consumer.is_some() && (turn.is_handing_over || !cursor.is_upgraded()) {
+        // A push consumer would tell its application that the queue is empty. In a switchover it must: no other leader
+        // will serve it, and while it waits for one, its client keeps the leases that the switchover waits for.
+        let is_leaving = turn.is_handing_over && !turn.is_switching_over;
+        if request.holder.consumer.is_some() && (is_leaving || !cursor.is_upgraded()) {
             return slot.respond(Err(Unavailable::NotLeader { leader: None, epoch: turn.term }));
         }
 

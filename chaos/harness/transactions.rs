@@ -24,9 +24,10 @@ const COPIERS: GroupName = GroupName::from_static("txn-copiers");
 const TOPICS: [TransactionTopic; 4] =
     [TransactionTopic::Input, TransactionTopic::Copies, TransactionTopic::Jobs, TransactionTopic::Results];
 
-/// Ids in the history of the clients.
+/// Ids in the history of the consumer group's members.
+pub const COPIER_IDS: [u32; 2] = [87, 88];
+/// Those of the other clients.
 const PRODUCER_IDS: [u32; 2] = [85, 86];
-const COPIER_IDS: [u32; 2] = [87, 88];
 const WORKER_IDS: [u32; 2] = [89, 90];
 const AUDITOR_ID: u32 = 91;
 
@@ -169,7 +170,8 @@ impl<H: QueueHarness> Workload<'_, H> {
             let client = self.harness.connect(process).await;
             let builder = client.consumer().start(Position::Earliest).session(TIMEOUT);
             let joined = builder.poll_records_max(BATCH_RECORDS_MAX).join(COPIERS, [name_of(TransactionTopic::Input)]);
-            let mut consumer = joined.await.ok();
+            let report = |error: &_| self.harness.set_wait_reason(format!("a member to join (last error: {error})"));
+            let mut consumer = joined.await.inspect_err(report).ok();
 
             while let Some(consumer) = consumer.as_mut().filter(|_| self.keeps_client(switchovers)) {
                 let Ok(batch) = timeout(RETRY_DELAY, consumer.batch()).await else { continue };

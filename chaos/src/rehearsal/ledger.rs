@@ -4,7 +4,10 @@ use highwater_checker::{
     Verdict,
     history::{CompactionEvent, EventKind, History, QueueEvent, TransactionEvent},
 };
-use highwater_harness::real::{Report, Timeline};
+use highwater_harness::{
+    real::{Report, Timeline},
+    transactions::COPIER_IDS,
+};
 use serde::Deserialize;
 use std::{collections::BTreeMap, fs::File, io::BufWriter, ops::Range, path::Path, time::Duration};
 use tokio::time::Instant;
@@ -38,9 +41,13 @@ impl Workload {
         Self::JmsTransactions,
     ];
 
-    /// Whether the history has the workload's deliveries while it runs.
-    fn has_readers(self) -> bool {
-        !matches!(self, Self::Service | Self::KafkaCompaction)
+    /// Returns the number of consumer groups and queues whose deliveries the history has.
+    fn readers(self) -> usize {
+        match self {
+            Self::Service | Self::KafkaCompaction => 0,
+            Self::NativeTransactions => 2,
+            _ => 1,
+        }
     }
 }
 
@@ -54,7 +61,8 @@ struct Account {
     aborted: u64,
     /// When the last acknowledged record was sent.
     last_acked_sent_at: Option<Duration>,
-    last_read_at: Option<Duration>,
+    /// The last delivery to each of the [readers](Workload::readers).
+    last_read_at: [Option<Duration>; 2],
     /// The number of records that the final read found.
     stored: u64,
 }
@@ -141,7 +149,10 @@ impl Ledger {
             }
             EventKind::Delivered { .. }
             | EventKind::JobStarted { .. }
-            | EventKind::Transaction(TransactionEvent::Received { .. }) => account.last_read_at = Some(now),
+            | EventKind::Transaction(TransactionEvent::Received { .. }) => {
+                let is_copier = workload == Workload::NativeTransactions && COPIER_IDS.contains(&process);
+                account.last_read_at[usize::from(is_copier)] = Some(now);
+            }
             EventKind::FinalRead { ref records, .. }
             | EventKind::Compaction(CompactionEvent::Scanned { ref records, .. }) => {
                 account.stored += records.len() as u64;
@@ -159,7 +170,8 @@ impl Ledger {
         for workload in workloads {
             let Account { last_acked_sent_at, last_read_at, .. } = self.accounts[workload];
             anyhow::ensure!(last_acked_sent_at >= Some(since), "{workload:?} cannot write");
-            anyhow::ensure!(!workload.has_readers() || last_read_at >= Some(since), "{workload:?} cannot read");
+            let have_read = last_read_at[..workload.readers()].iter().all(|at| *at >= Some(since));
+            anyhow::ensure!(have_read, "{workload:?} cannot read");
         }
         Ok(())
     }

@@ -153,6 +153,8 @@ impl Planner {
                 *self.added.insert((side, self.last_id))
             }
             Action::Shrink => self.added.take()?,
+            // As the manual says: until then, the groups that a mirror of 0.1.3 has created have a wrong start position.
+            Action::Switchover if self.unfinalized.contains(&Side::West) => return None,
             Action::Switchover => {
                 self.primary = self.primary.other();
                 (self.primary, 0)
@@ -187,17 +189,22 @@ mod tests {
     fn rehearsal_plan_meets_the_preconditions_of_every_step_and_ends_as_it_began() {
         for seed in 0..200 {
             let (mut primary, mut upgraded, mut added, mut ids) = (Side::East, BTreeSet::new(), None, BTreeSet::new());
+            let mut finalized = BTreeSet::new();
             for step @ Step { action, side, node } in plan(seed, 3) {
                 let holds = match action {
                     Action::Upgrade => upgraded.insert((side, node)),
-                    Action::Finalize => FOUNDERS.iter().all(|node| upgraded.contains(&(side, *node))),
+                    Action::Finalize => {
+                        finalized.insert(side) && FOUNDERS.iter().all(|node| upgraded.contains(&(side, *node)))
+                    }
                     Action::Kill | Action::Pause | Action::Slow => FOUNDERS.contains(&node),
                     _ if upgraded.len() < 6 => false,
                     Action::Damage => added.is_none_or(|(grown, _)| grown != side),
                     Action::ReplaceDisk => FOUNDERS.contains(&node),
                     Action::Grow => node > 3 && ids.insert(node) && added.replace((side, node)).is_none(),
                     Action::Shrink => added.take() == Some((side, node)),
-                    Action::Switchover => std::mem::replace(&mut primary, side) != side,
+                    Action::Switchover => {
+                        finalized.contains(&Side::West) && std::mem::replace(&mut primary, side) != side
+                    }
                 };
                 assert!(holds, "seed {seed}: {step}");
             }

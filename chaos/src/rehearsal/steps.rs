@@ -62,7 +62,11 @@ impl Rehearsal {
                 cluster.delay_syncs(node, Duration::ZERO);
                 Ok(())
             }
-            Action::Damage => self.damage(cluster, node).await,
+            Action::Damage => {
+                // The first record is in the write-ahead log, and the second usually in a segment.
+                self.damage(cluster, node, 20).await?;
+                self.damage(cluster, node, 180).await
+            }
             Action::Grow => {
                 let config = cluster.run_at("", &format!("config node --from node-1.toml --node {node}")).await?;
                 cluster.add(node, &self.new, &config).await?;
@@ -128,18 +132,19 @@ impl Rehearsal {
         Ok(())
     }
 
-    /// Overwrites a byte of a recent record in the files of a running node. A scrub must find and repair it.
-    async fn damage(&self, cluster: &Cluster, node: u32) -> anyhow::Result<()> {
+    /// Overwrites a byte in the files of a running node, in the stream's record that has `age` newer ones. A scrub
+    /// must find and repair it.
+    async fn damage(&self, cluster: &Cluster, node: u32, age: usize) -> anyhow::Result<()> {
         let damage_found = async || {
             let storage = Status::read(cluster).await?.storage;
             anyhow::Ok(storage.iter().find(|storage| storage.node == node).map_or(0, |storage| storage.damage_found))
         };
         let found_before = damage_found().await?;
 
-        // The node may recycle or delete a damaged file before the scrub reads it. Another record is damaged then.
-        for _ in 0..5 {
-            let acked = self.ledger.borrow().stream_acks.iter().nth_back(20).copied();
-            let marker = native::marker(acked.context("the stream has too few records")?.1);
+        // The node may recycle or delete a damaged file before the scrub reads it. A newer record is damaged then.
+        for attempt in 1..=5 {
+            let acked = self.ledger.borrow().stream_acks.iter().rev().take(age / attempt).next_back().copied();
+            let marker = native::marker(acked.context("the stream has no records")?.1);
             let damaged = overwrite(&cluster.data_dir(node), &marker)?;
             cluster.run(&format!("cluster scrub --node {node}")).await?;
             if damage_found().await? > found_before {
@@ -176,7 +181,9 @@ impl Rehearsal {
 
     async fn wait_for_progress(&self, workloads: &[Workload]) -> anyhow::Result<()> {
         let since = self.now();
-        wait_until(async || self.ledger.borrow().ensure_progress(workloads, since)).await
+        let progress = wait_until(async || self.ledger.borrow().ensure_progress(workloads, since)).await;
+        progress
+            .with_context(|| format!("no progress (the native clients' last waits: {:?})", self.wait_reasons.borrow()))
     }
 }
 

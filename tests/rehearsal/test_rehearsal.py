@@ -30,8 +30,9 @@ def test_dress_rehearsal_accounts_for_every_record(request: pytest.FixtureReques
         def start(seed: str) -> Process:
             command = [chaos, "rehearse", "--old-binary", old_binary, "--binary", options.binary, "--seed", seed]
             command += ["--minutes", given.minutes, "--class-path", class_path, "--archive", archive]
-            process = Process([*command, "--dir", results / f"seed-{seed}"], stdout=PIPE, stderr=STDOUT, text=True)
-            return stack.enter_context(process)
+            command += ["--dir", results / f"seed-{seed}"]
+            # Linux shares the CPU by session.
+            return stack.enter_context(Process(command, stdout=PIPE, stderr=STDOUT, text=True, start_new_session=True))
 
         def follow(seed: str) -> int:
             for line in runs[seed].stdout or []:

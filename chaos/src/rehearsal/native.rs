@@ -34,7 +34,12 @@ struct Harness {
 
 impl Harness {
     fn new(rehearsal: &Rc<Rehearsal>, workload: Workload) -> Rc<Self> {
-        let settings = QueueWorkload { pause_ms: (400, 1_200), ..QueueWorkload::mixed(QueueMode::Keyed) };
+        // The schedule keeps its records as usual, since a mirror cannot copy what is removed during its outage.
+        let settings = QueueWorkload {
+            pause_ms: (400, 1_200),
+            schedule_retention_ms: None,
+            ..QueueWorkload::mixed(QueueMode::Keyed)
+        };
         let rehearsal = rehearsal.clone();
         Rc::new(Self { rehearsal, workload, settings, env: Env::real(), is_drained: Cell::default() })
     }

@@ -104,13 +104,13 @@ pub(super) async fn wait_until_healthy(cluster: &Cluster) -> anyhow::Result<Stat
         let status = Status::read(cluster).await?;
         status.ensure_true(&truth).map(|()| status)
     });
-    healthy.await.with_context(|| format!("the status of {}", cluster.name))
+    healthy.await.with_context(|| format!("the status of {0}, which is in {0}/commands.log", cluster.name))
 }
 
 /// Checks that the status reports the outage of a node that has just stopped, in time, and nothing else.
 pub(super) async fn check_outage(cluster: &Cluster, stopped: u32) -> anyhow::Result<()> {
     let truth = Truth { versions: cluster.versions(), stopped: Some(stopped) };
-    let wrong = || format!("the status of {} is wrong", cluster.name);
+    let wrong = || format!("the status of {0}, which is in {0}/commands.log, is wrong", cluster.name);
     sleep(DETECTION_TIME).await;
 
     let deadline = Instant::now() + FALSE_ALARM_TIME;

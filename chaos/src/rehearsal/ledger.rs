@@ -59,6 +59,8 @@ struct Account {
     acked: u64,
     /// Number of records that were rolled back.
     aborted: u64,
+    /// Number of scheduled records that were acknowledged, and then cancelled.
+    cancelled: u64,
     /// When the last acknowledged record was sent.
     last_acked_sent_at: Option<Duration>,
     /// The last delivery to each of the [readers](Workload::readers).
@@ -147,6 +149,7 @@ impl Ledger {
             EventKind::Transaction(TransactionEvent::Ended { first, is_committed: false }) => {
                 account.aborted += account.sent.get(&first).map_or(0, |(_, records)| *records);
             }
+            EventKind::Queue(QueueEvent::Cancelled { .. }) => account.cancelled += 1,
             EventKind::Delivered { .. }
             | EventKind::JobStarted { .. }
             | EventKind::Transaction(TransactionEvent::Received { .. }) => {
@@ -191,7 +194,7 @@ impl Ledger {
     /// Checks all histories, and adds a line for each to the timeline.
     pub(super) fn judge(&mut self) -> Report {
         let mut total = Verdict::default();
-        for (workload, account @ Account { acked, aborted, stored, .. }) in &self.accounts {
+        for (workload, account @ Account { acked, aborted, cancelled, stored, .. }) in &self.accounts {
             let Verdict { mut anomalies, .. } = highwater_checker::check(&account.history);
             for anomaly in &mut anomalies {
                 let sent_at = account.find_send(&anomaly.evidence);
@@ -202,8 +205,8 @@ impl Ledger {
             let unknown =
                 account.sent.values().map(|(_, records)| records).sum::<u64>().saturating_sub(acked + aborted);
             self.timeline.checks.push(format!(
-                "{workload:?}: {acked} records acknowledged, {aborted} aborted, {unknown} failed or unknown; \
-                 {stored} in the final read; {} anomalies",
+                "{workload:?}: {acked} records acknowledged, {aborted} aborted, {cancelled} cancelled, \
+                 {unknown} failed or unknown; {stored} in the final read; {} anomalies",
                 anomalies.len()
             ));
             total.acked += acked;

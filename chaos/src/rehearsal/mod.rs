@@ -56,7 +56,8 @@ const RECOVERY_INTERVAL_MS: u64 = 5_000;
 /// The time that is planned for one round of all steps.
 const ROUND_MINUTES: u32 = 6;
 /// Each round adds a node with a new id, after the three founders.
-const MINUTES_MAX: i64 = (ports::NODE_ID_MAX as i64 - 3) * ROUND_MINUTES as i64;
+const ROUNDS_MAX: i64 = ports::NODE_ID_MAX as i64 - 3;
+const MINUTES_MAX: i64 = ROUNDS_MAX * ROUND_MINUTES as i64;
 
 /// Arguments of a rehearsal.
 #[derive(Clone, Debug, clap::Args)]
@@ -76,9 +77,12 @@ pub struct Args {
     /// Decides the order of the steps, and their targets
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Time over which the steps are spread; each is performed once per 6 minutes, and at least once
+    /// Time over which the steps are spread; the run takes longer if they need more
     #[arg(long, value_name = "M", default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=MINUTES_MAX))]
     minutes: u32,
+    /// Number of rounds, each with every kind of step [default: one per 6 minutes, and at least one]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=ROUNDS_MAX))]
+    rounds: Option<u32>,
     /// File with the keys of the nodes' `[archive]` section that name a bucket [default: a directory as the bucket]
     #[arg(long, value_name = "FILE")]
     archive: Option<PathBuf>,
@@ -117,7 +121,7 @@ struct Rehearsal {
 pub async fn run(args: &Args, print: fn(String)) -> anyhow::Result<bool> {
     let (_claim, ports) = ports::reserve()?;
     let rehearsal = Rc::new(Rehearsal::new(args, ports).await?);
-    let steps = plan::plan(args.seed, (args.minutes / ROUND_MINUTES).max(1));
+    let steps = plan::plan(args.seed, args.rounds.unwrap_or(args.minutes / ROUND_MINUTES).max(1));
     let pace = Duration::from_mins(args.minutes.into()) / u32::try_from(steps.len())?;
 
     let rehearse = async {

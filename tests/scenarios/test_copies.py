@@ -170,6 +170,27 @@ def test_former_primary_keeps_a_config_that_its_old_release_did_not_export(new_c
     assert share_start(source) == "earliest"
 
 
+def test_switchover_waits_until_the_start_positions_that_an_old_mirror_set_can_be_corrected(
+    new_cluster, binary, old_binary
+):
+    source, target = new_cluster(1), new_cluster(1, binary=old_binary)
+    source.cli("topic create orders")
+    source.cli("produce orders", records(10))
+    source.cli("consume orders -g billing --from earliest")
+    target.cli(f"mirror create dr --topics orders --from {source.url} --reverse {target.url}")
+    wait_until("the copy of the group", lambda: target.succeeds("group describe billing"))
+    restart(target, binary)
+
+    refused = target.attempt("mirror", "switchover", "dr")
+    assert refused.returncode != 0 and "can correct it: billing" in refused.stdout + refused.stderr
+
+    target.cli("cluster finalize-upgrade")
+    target.cli("mirror switchover dr")
+    target.cli("produce orders", records(1))
+    assert len(target.cli("consume orders -g billing --from earliest").splitlines()) == 1
+    assert [cluster.json("group", "describe", "billing")["start"] for cluster in (source, target)] == ["earliest"] * 2
+
+
 def test_mirror_keeps_the_inherited_retention_after_its_source_is_rolled_back(new_cluster, binary, old_binary):
     source, target = new_cluster(1, "retention.ms = -1", binary=old_binary), new_cluster(1)
     source.cli("topic create orders")

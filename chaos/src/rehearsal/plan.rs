@@ -153,7 +153,7 @@ impl Planner {
                 *self.added.insert((side, self.last_id))
             }
             Action::Shrink => self.added.take()?,
-            // As the manual says: until then, the groups that a mirror of 0.1.3 has created have a wrong start position.
+            // It is refused until the start positions that a mirror of 0.1.3 has set can be corrected.
             Action::Switchover if self.unfinalized.contains(&Side::West) => return None,
             Action::Switchover => {
                 self.primary = self.primary.other();

@@ -33,7 +33,7 @@ use tokio::time::Instant;
 
 /// Interval at which unchanged offsets are copied again, since their group may have been deleted here.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
-pub(super) const CONCURRENT_GROUPS_MAX: usize = 16;
+pub(crate) const CONCURRENT_GROUPS_MAX: usize = 16;
 /// The most offsets in one request. Each may have metadata.
 const OFFSETS_PER_REQUEST_MAX: usize = 200;
 /// The most readings that wait for the recovery point.

@@ -2,12 +2,14 @@
 
 use crate::{
     POLL_INTERVAL,
-    coordinator::Mirror,
-    error::{Result, list},
+    coordinator::{Mirror, groups::CONCURRENT_GROUPS_MAX},
+    error::{Error, Result, list},
     recovery_point::{Listing, Measurement, Needs},
     source::{Group, GroupOffset},
 };
-use highwater_protocol::{api::MirroredTopic, clock, types::TopicName};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use highwater_client::StateCopier;
+use highwater_protocol::{api::MirroredTopic, clock, copy::Copier, limits::STATE_COPIES_SINCE, types::TopicName};
 use std::time::Duration;
 
 /// Longest time that the promotion of some topics waits for the others.
@@ -48,6 +50,32 @@ pub(super) async fn find_delays(mirror: &Mirror<'_>, age: Duration) -> Result<Op
     Ok((!older.is_empty()).then(|| {
         format!(
             "group offsets, job states and deletions are held back until their results are copied; wait for: {older}"
+        )
+    }))
+}
+
+/// Returns a blocker that names the groups whose copies have a start position that cannot be corrected yet. Their members
+/// could not join, and a former primary would take the wrong position over.
+pub(super) async fn find_wrong_starts(mirror: &Mirror<'_>, groups: &[Group]) -> Result<Option<String>> {
+    if mirror.node.service.controller.feature_level() >= STATE_COPIES_SINCE {
+        return Ok(None);
+    }
+
+    let admin = mirror.node.client.admin();
+    let copier = StateCopier(&admin, Copier::Mirror);
+    let copied = groups.iter().filter(|group| group.state.start.is_some() && !group.offsets.is_empty());
+    let compare = async |Group { state, .. }: &Group| {
+        let own = copier.export_group(state.name.clone()).await;
+        let own = own.map_err(|error| Error::local(format!("group {}: {error}", state.name)))?;
+        Ok::<_, Error>((own.start.is_some() && own.start != state.start).then_some(own.name))
+    };
+    let compared: Vec<_> = stream::iter(copied).map(compare).buffered(CONCURRENT_GROUPS_MAX).try_collect().await?;
+
+    let wrong = list(compared.iter().flatten());
+    Ok((!wrong.is_empty()).then(|| {
+        format!(
+            "these groups have another start position here than at the source; run `highwater cluster \
+             finalize-upgrade` on this cluster, so that the mirror can correct it: {wrong}"
         )
     }))
 }

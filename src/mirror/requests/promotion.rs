@@ -191,6 +191,7 @@ async fn check(mirror: &Mirror<'_>, promotion: &Promotion, plan: &mut MirrorPlan
     if plan.blockers.is_empty() && !promotion.topics.is_empty() {
         plan.blockers.extend(offsets::wait_for_results(mirror, &groups).await?);
     }
+    plan.blockers.extend(offsets::find_wrong_starts(mirror, &groups).await?);
     plan.notes.extend(offsets::size_limit_note(mirror, &groups, &plan.topics));
     plan.blockers.extend(error.map(|error| format!("the group offsets cannot be read: {error}")));
     let active = groups

@@ -1,9 +1,8 @@
 //! Fetching for a consumer: keeps one or two long polls per leader in flight, a [`sequence`] of fetches for a backlog,
-//! or else push subscriptions.
+//! or else push [`subscriptions`].
 //!
-//! A subscription is a stream on which a node pushes records within a credit, the number of records and bytes that it
-//! may send. A cursor is the consumer's read state in one partition; its version changes with each seek, pause or
-//! revocation. The prefetch buffer holds the records that were fetched ahead of the application.
+//! A cursor is the consumer's read state in one partition; its version changes with each seek, pause or revocation. The
+//! prefetch buffer holds the records that were fetched ahead of the application.
 //!
 //! Invariants:
 //! - a partition is in one request, sequence or subscription at a time; nothing is requested while the buffer is full;
@@ -13,7 +12,9 @@
 //! - leaders are served round-robin when the buffer has too little capacity for all;
 //! - the cursors check each response against their version and position, so a late response does no harm.
 
+mod lookups;
 mod sequence;
+mod subscriptions;
 
 use super::{
     CloseOnDrop, ConsumerState, DeliveryMode,
@@ -22,7 +23,7 @@ use super::{
     rejections::RejectionOffsets,
 };
 use crate::{
-    LIST_OFFSETS_TIMEOUT, RequestError,
+    RequestError,
     connection::{cluster::Route, requests::TypedRequest},
     stats::Counters,
 };
@@ -31,15 +32,13 @@ use futures_util::{
     stream::{FuturesUnordered, StreamExt},
 };
 use highwater_protocol::{
-    api::{
-        Code, Fetch, FetchPartition, Fetched, FetchedPartition, IsolationLevel, ListOffsets, OffsetQuery, OffsetResult,
-        Refused,
-    },
+    api::{Code, Fetch, FetchPartition, Fetched, FetchedPartition, IsolationLevel, Refused},
     clock,
     types::{NodeId, Position, TopicPartition},
     wire::{Frame, pace::ResponseSize},
 };
 use highwater_util::Bug;
+use lookups::{InFlightLookup, OffsetLookup};
 use sequence::OpenSequence;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,9 +57,6 @@ const RESPONSE_TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 /// Fewest free bytes in the buffer that are worth a fetch. A second fetch at the same node may request this many bytes
 /// even if other fetches have reserved them.
 pub(super) const FETCH_CAPACITY_MIN: usize = 64 << 10;
-/// Maximum number of subscriptions at one node. Each takes a stream and a share of the credit, and each partition that
-/// is added later opens another subscription. At the limit, a single new subscription replaces them all.
-const SUBSCRIPTIONS_PER_NODE_MAX: usize = 4;
 /// Time without a response to an offset lookup after which the client checks whether the partition's leader has
 /// changed.
 const LOOKUP_OVERDUE_THRESHOLD: Duration = Duration::from_millis(250);
@@ -73,16 +69,6 @@ enum CompletedRequest {
     Fetch(u64, Result<Frame, RequestError>),
     Offsets(u64, NodeId, Vec<OffsetLookup>, Result<Frame, RequestError>),
     Aborted,
-}
-
-/// Offset lookup for one partition: its cursor, the position to resolve, and the leader that received the request.
-type OffsetLookup = (FetchTarget, Position, Route);
-
-/// Offset lookup in flight: the id of its request, the leader that received it, and the time of sending.
-struct InFlightLookup {
-    id: u64,
-    route: Route,
-    sent_at: Instant,
 }
 
 struct InFlightFetch {
@@ -427,29 +413,6 @@ impl Fetcher {
         );
     }
 
-    fn send_offset_lookups(&mut self, node: NodeId, lookups: Vec<OffsetLookup>) {
-        let partitions = lookups.iter().map(|(target, at, _)| {
-            let TopicPartition { topic, partition } = target.partition;
-            OffsetQuery { topic, partition, position: *at }
-        });
-        let request = ListOffsets { partitions: partitions.collect() };
-
-        let id = self.next_id;
-        let at = clock::now();
-        self.next_id += 1;
-        let in_flight_entry = |(target, _, leader): &OffsetLookup| {
-            ((target.partition, target.version), InFlightLookup { id, route: *leader, sent_at: at })
-        };
-        self.lookups.extend(lookups.iter().map(in_flight_entry));
-        lookups.iter().for_each(|(target, _, route)| self.shared.count_partition_request(target.partition, *route));
-
-        let inner = self.shared.inner.clone();
-        let response =
-            async move { inner.cluster.call(node, request, inner.request_timeout.min(LIST_OFFSETS_TIMEOUT)).await };
-        self.pending_requests
-            .push(response.map(move |response| CompletedRequest::Offsets(id, node, lookups, response)).boxed());
-    }
-
     fn handle_completed_request(&mut self, completed: CompletedRequest) {
         match completed {
             CompletedRequest::Aborted => {}
@@ -487,26 +450,7 @@ impl Fetcher {
                 }
             }
             CompletedRequest::Offsets(id, node, lookups, response) => {
-                // If the lookup was sent to another leader meanwhile, only that leader's response counts.
-                let is_current = |(target, ..): &OffsetLookup| {
-                    let key = (target.partition, target.version);
-                    self.lookups.get(&key).is_some_and(|lookup| lookup.id == id) && self.lookups.remove(&key).is_some()
-                };
-                let is_current: Vec<bool> = lookups.iter().map(is_current).collect();
-                match response.and_then(|frame| ListOffsets::response(frame.message)) {
-                    Ok(listed) => {
-                        let results = lookups.iter().zip(listed.partitions).zip(is_current);
-                        self.handle_lookup_results(
-                            results.filter_map(|(response, is_current)| is_current.then_some(response)),
-                        );
-                    }
-                    Err(error) => {
-                        for (target, ..) in &lookups {
-                            self.shared.report_rejected_login(target.partition, target.version, &error);
-                        }
-                        self.handle_node_failure(node, &error);
-                    }
-                }
+                self.handle_lookup_response(id, node, &lookups, response)
             }
         }
     }
@@ -558,104 +502,6 @@ impl Fetcher {
         }
 
         self.shared.poll_waker.wake();
-    }
-
-    fn handle_lookup_results<'a>(&self, results: impl Iterator<Item = (&'a OffsetLookup, OffsetResult)>) {
-        for ((target, _, route), result) in results {
-            match result.error {
-                None => {
-                    self.shared.clear_rejection(target.partition);
-                    self.shared.cursors.lock().apply_resolved_offset(target.partition, target.version, result.offset);
-                }
-                Some(rejection) => {
-                    let offsets = RejectionOffsets { nearest: result.offset, high_watermark: None };
-                    self.shared.handle_rejection(*target, *route, offsets, &rejection);
-                }
-            }
-        }
-        self.shared.notify_start_offsets_ready();
-    }
-
-    fn update_subscriptions(&mut self, by_node: &BTreeMap<NodeId, Vec<(FetchTarget, Route)>>) {
-        let needed: BTreeMap<_, _> = by_node
-            .iter()
-            .flat_map(|(node, targets)| {
-                targets.iter().map(|(target, r)| (target.partition, (*node, target.version, *r)))
-            })
-            .collect();
-
-        let mut covered = BTreeSet::new();
-        for subscription in self.subscriptions.values_mut() {
-            let is_needed = |partition: &TopicPartition, version: &u64| {
-                needed.get(partition).is_some_and(|(node, v, _)| *node == subscription.node && v == version)
-            };
-            let (retained, removed): (Vec<_>, Vec<_>) =
-                subscription.partitions.iter().partition(|(p, v)| is_needed(p, v));
-            let removed: Vec<_> = removed.into_iter().map(|(partition, _)| *partition).collect();
-            covered.extend(retained.into_iter().map(|(partition, _)| *partition));
-            if !removed.is_empty() {
-                subscription.remove_partitions(&removed);
-            }
-        }
-
-        self.subscriptions.retain(|id, subscription| {
-            let is_active = !subscription.partitions.is_empty();
-            if !is_active {
-                self.shared.close_subscription_in_credit_ledgers(*id);
-            }
-            is_active
-        });
-
-        for (node, targets) in by_node {
-            let mut uncovered: Vec<_> =
-                targets.iter().filter(|(want, _)| !covered.contains(&want.partition)).copied().collect();
-            if !uncovered.is_empty() {
-                let at_node = self.subscriptions.iter().filter(|(_, subscription)| subscription.node == *node);
-                let at_node: Vec<u64> = at_node.map(|(id, _)| *id).collect();
-                if at_node.len() >= SUBSCRIPTIONS_PER_NODE_MAX {
-                    for id in at_node {
-                        self.subscriptions.remove(&id);
-                        self.shared.close_subscription_in_credit_ledgers(id);
-                    }
-                    uncovered.clone_from(targets);
-                }
-
-                let id = self.next_id;
-                self.next_id += 1;
-                Counters::increment(&self.shared.inner.counters.subscriptions);
-                self.shared.add_subscription_to_credit_ledgers(id);
-                let subscription =
-                    push::subscribe(id, *node, uncovered, self.shared.clone(), self.subscription_events.0.clone());
-                self.subscriptions.insert(id, subscription);
-            }
-        }
-
-        // Free credit is granted first, so that the search for a subscription with too much sees the final shares.
-        self.shared.grant_credit(&self.subscriptions);
-        if let Some(id) = self.shared.find_idle_subscription_with_excess_credit() {
-            self.subscriptions.remove(&id);
-            self.shared.close_subscription_in_credit_ledgers(id);
-            self.update_subscriptions(by_node);
-        }
-    }
-
-    fn handle_subscription_event(&mut self, event: push::SubscriptionEvent) {
-        match event {
-            push::SubscriptionEvent::PartitionRemoved { id, partition } => {
-                if let Some(subscription) = self.subscriptions.get_mut(&id) {
-                    subscription.partitions.remove(&partition);
-                }
-            }
-            push::SubscriptionEvent::Closed { id, error } => {
-                if let Some(subscription) = self.subscriptions.remove(&id) {
-                    self.shared.close_subscription_in_credit_ledgers(id);
-                    for (partition, version) in &subscription.partitions {
-                        self.shared.report_rejected_login(*partition, *version, &error);
-                    }
-                    self.handle_node_failure(subscription.node, &error);
-                }
-            }
-        }
     }
 }
 

@@ -10,8 +10,6 @@ use tokio::time::Instant;
 /// The timeout for closing the replicas and the log, which may never finish after a failure. It is longer than a
 /// temporary disk stall.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest time for which saving postponed checkpoints keeps the replicas open.
-const CHECKPOINTS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for the node's threads to exit once they are stopped.
 const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -119,7 +117,6 @@ impl Node {
             state.phases.advance_to(Phase::Closing);
             state.clients.open_clients().iter().for_each(highwater_client::Client::close);
             let closing = tokio::time::timeout(CLOSE_TIMEOUT, async {
-                let _ = tokio::time::timeout(CHECKPOINTS_TIMEOUT, state.directory.save_postponed_checkpoints()).await;
                 let groups = state.manager.hosted_replicas().into_keys();
                 futures_util::future::join_all(groups.map(|group| state.manager.close(group))).await;
                 state.host.shutdown().await;

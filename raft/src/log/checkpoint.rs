@@ -4,7 +4,8 @@
 //! ```text
 //!  magic u32 | version u16 | 0 ×2 | group u64 | replica u64 | checkpoint | crc u32
 //! ```
-//! A file is written under another name, synced and renamed, so it is replaced atomically.
+//! A file is written under another name, synced and renamed, so it is replaced atomically. A `restart` that fits into
+//! one sector and keeps its length is overwritten in place instead.
 
 use super::{
     Checkpoint, Group, LogId,

@@ -3,7 +3,6 @@
 use super::{
     CreateError, Group, OpenError, Options, Stats, StorageStats,
     core::{DirectoryCore, WalOpBody},
-    drain,
     entry::ReplicaKey,
     io::completion_channel,
     jobs::RecyclerJob,
@@ -241,7 +240,10 @@ impl Directory {
     /// Raises the [version](Self::version), because older releases could not apply the directory's entries. Has no
     /// effect while the disk is full.
     pub async fn raise_version(&self, version: u16) {
-        self.run_job(RecyclerJob::RaiseVersion(version)).await;
+        let (done, attempted) = oneshot::channel();
+        self.submit_job(RecyclerJob::RaiseVersion(version));
+        self.submit_job(RecyclerJob::Barrier(done));
+        let _ = attempted.await;
     }
 
     /// Returns the bytes on disk of the former WAL files that segments refer to. After a start the figure grows until
@@ -265,14 +267,6 @@ impl Directory {
         self.inner.core.context.is_low_on_space()
     }
 
-    /// Saves the restart checkpoints that were postponed under load, so that the next start reads no segments. Call it
-    /// before the groups' owners stop.
-    pub async fn save_postponed_checkpoints(&self) {
-        if !drain::groups_with_postponed_checkpoint(&self.inner.core.context).is_empty() {
-            self.run_job(RecyclerJob::SavePostponedCheckpoints).await;
-        }
-    }
-
     /// Flushes, stops the WAL thread and waits for the background jobs of the recycler thread. Returns the storage
     /// error that stopped the directory, if there was one.
     pub async fn close(&self) -> Option<io::Error> {
@@ -289,14 +283,6 @@ impl Directory {
         self.submit_job(RecyclerJob::Barrier(tx));
         let _ = rx.await;
         self.inner.core.context.failure()
-    }
-
-    /// Waits until the recycler has attempted a job.
-    async fn run_job(&self, job: RecyclerJob) {
-        let (done, attempted) = oneshot::channel();
-        self.submit_job(job);
-        self.submit_job(RecyclerJob::Barrier(done));
-        let _ = attempted.await;
     }
 
     fn submit_job(&self, job: RecyclerJob) {

@@ -41,11 +41,6 @@ const COPY_FORWARD_BYTES_MAX: usize = 1 << 20;
 const MOVED_GROUPS_MIN: usize = 256;
 /// A round carries at most one part in this many of a file forward, as far as the entries are applied.
 const CARRIED_SHARE: u64 = 8;
-/// In a round over many groups, each saves a checkpoint at least once in so many moves. After a crash, a start thus
-/// reads from segments at most four times what the WAL holds.
-const MOVES_PER_CHECKPOINT: u64 = 5;
-/// Size from which a move is always followed by a checkpoint.
-const CHECKPOINTED_MOVE_BYTES_MIN: u64 = 512 << 10;
 
 fn unmoved_bytes(state: &GroupState) -> u64 {
     state.unmoved_slots().map(|slot| slot.header.size()).sum()
@@ -82,50 +77,6 @@ pub(super) fn groups_to_move(
     moved
 }
 
-/// Moves applied entries to segments, as part of a round over many groups. A checkpoint costs as many file operations as
-/// a move, so a group with little to move saves one only at each [`MOVES_PER_CHECKPOINT`]th time.
-pub(super) async fn move_many(
-    context: &DirectoryContext,
-    core: &DirectoryCore,
-    groups: &[Arc<SharedGroupState>],
-) -> io::Result<()> {
-    let (mut moves, mut due) = (Vec::new(), Vec::new());
-    for shared in groups.iter().filter(|shared| is_usable(shared)) {
-        let mut state = shared.state();
-        state.moves = state.moves.wrapping_add(1);
-        // The groups take turns, so that no round has the checkpoints of all.
-        let is_turn = shared.owner.group.0.wrapping_add(state.moves.into()).is_multiple_of(MOVES_PER_CHECKPOINT);
-        let may_postpone =
-            !is_turn && unmoved_bytes(&state) < CHECKPOINTED_MOVE_BYTES_MIN && state.wal_damage.is_none();
-        match state.applied.filter(|_| may_postpone) {
-            Some(applied) => {
-                state.is_checkpoint_postponed = true;
-                moves.push((shared.clone(), applied.index + 1));
-            }
-            None => due.push(shared.clone()),
-        }
-    }
-    move_to_segments(core, &moves).await?;
-    move_and_checkpoint(context, core, &due).await
-}
-
-/// Whether a group has become idle since a move without a checkpoint. Each start would read that move's entries again.
-pub(super) fn lacks_checkpoint(shared: &SharedGroupState) -> bool {
-    let state = shared.state();
-    state.is_checkpoint_postponed && state.unmoved_slots().next().is_none()
-}
-
-/// Returns the open groups whose restart checkpoint was postponed. Damage to the entries after the saved one keeps a
-/// group without another copy closed until a repair, so this state must not last.
-pub(super) fn groups_with_postponed_checkpoint(context: &DirectoryContext) -> Vec<Arc<SharedGroupState>> {
-    let mut groups: Vec<_> = context.groups().values().cloned().collect();
-    groups.retain(|shared| {
-        let state = shared.state();
-        state.is_checkpoint_postponed && state.checkpointer.is_some()
-    });
-    groups
-}
-
 /// Moves applied entries to segments. Then saves each state machine's checkpoint as the restart checkpoint, if it is
 /// newer than the saved one and the WAL has recorded that all entries that it covers are in segments.
 pub(super) async fn move_and_checkpoint(
@@ -134,7 +85,6 @@ pub(super) async fn move_and_checkpoint(
     groups: &[Arc<SharedGroupState>],
 ) -> io::Result<()> {
     let groups: Vec<_> = groups.iter().filter(|shared| is_usable(shared)).collect();
-    groups.iter().for_each(|shared| shared.state().is_checkpoint_postponed = false);
     let applied: Vec<_> = groups.iter().map(|shared| shared.state().applied).collect();
     let candidates = join_all(groups.iter().map(|shared| request_checkpoint(shared))).await;
     let mut moves = Vec::new();
@@ -163,7 +113,10 @@ pub(super) async fn move_and_checkpoint(
     for saved in saved.chunks(4 * groups_per_sync(context)) {
         let mut staged = StagedWrites::default();
         for (shared, candidate) in saved {
-            stage_restart_checkpoint(context, shared.owner, candidate, &mut staged).await?;
+            let path = checkpoint::restart_checkpoint_path(shared.owner);
+            if !staged.overwrite(context, &path, checkpoint::encode(shared.owner, candidate)).await {
+                stage_restart_checkpoint(context, shared.owner, candidate, &mut staged).await?;
+            }
         }
         staged.commit(context).await?;
     }

@@ -29,8 +29,6 @@ pub(super) enum RecyclerJob {
     Roll(Arc<SharedGroupState>, oneshot::Sender<()>),
     /// Moves a group's applied entries to segments, and saves its restart checkpoint.
     SaveCheckpoint(Arc<SharedGroupState>),
-    /// Does that for all groups whose restart checkpoint was postponed.
-    SavePostponedCheckpoints,
     /// Replaces the index file of a segment.
     SaveIndex(Arc<SharedGroupState>, SegmentRange, Arc<SparseIndex>),
     /// Brings the files beside a segment in line with what its verification has found.

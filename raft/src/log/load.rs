@@ -72,7 +72,6 @@ pub(super) async fn load_group(
     }
     stored.remove_obsolete_files(&state).await?;
     stored.load_references(&state, files).await?;
-    state.is_checkpoint_postponed = state.restart_checkpoint.as_ref().map(|restart| restart.last) < state.moved;
     state.debug_assert_invariants();
 
     let mut suspects: Vec<_> = stored.suspects.iter().filter_map(|index| state.segment_range_of(*index)).collect();

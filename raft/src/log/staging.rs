@@ -12,6 +12,9 @@ use bytes::Bytes;
 use highwater_util::StorageBug;
 use std::{collections::BTreeSet, io, sync::Arc};
 
+/// The smallest unit that disks write atomically.
+const SECTOR_BYTES: usize = 512;
+
 /// Number of files from which the whole file system is synced instead. That also writes the data of other programs, so
 /// it pays only for many files.
 const SHARED_SYNC_FILES_MIN: usize = 32;
@@ -59,6 +62,19 @@ impl StagedWrites {
         self.add_directory(path.rsplit_once('/').map_or("", |(directory, _)| directory));
         self.replaced.push(path);
         Ok(())
+    }
+
+    /// Overwrites the file at `path`, if it has the same length and fits into one sector, which a power loss does not
+    /// tear. That is cheaper than to [replace](Self::replace) it. Returns whether it did.
+    pub(super) async fn overwrite(&mut self, context: &DirectoryContext, path: &str, bytes: Bytes) -> bool {
+        if bytes.len() > SECTOR_BYTES {
+            return false;
+        }
+        let Ok(file) = context.disk.open(path, false).await else { return false };
+        let has_same_len = file.len().await.is_ok_and(|len| len == bytes.len() as u64);
+        let is_written = has_same_len && file.write_at(0, &[bytes]).await.is_ok();
+        self.files.extend(is_written.then_some(file));
+        is_written
     }
 
     pub(super) fn append(&mut self, mut other: Self) {

@@ -132,10 +132,6 @@ pub(super) struct GroupState {
     /// checkpoint at that point.
     pub(super) pending_boundaries: VecDeque<Checkpoint>,
     pub(super) restart_checkpoint: Option<Checkpoint>,
-    /// Count of the moves to segments together with many other groups.
-    pub(super) moves: u8,
-    /// Whether no restart checkpoint was requested with the last of those, or the start found it behind the segments.
-    pub(super) is_checkpoint_postponed: bool,
     /// Installed checkpoint that is not yet written to a checkpoint file.
     pub(super) installed: Option<Checkpoint>,
     /// Last entry of a durably installed checkpoint whose files could not be written for lack of space.

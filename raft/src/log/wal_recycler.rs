@@ -21,22 +21,19 @@ use super::{
     state::SharedGroupState,
     verify, wal_files,
 };
-use crate::{clock, disk::BLOCK, observe};
+use crate::{disk::BLOCK, observe};
 use highwater_util::Bug;
 use std::{
     collections::VecDeque,
     io,
     sync::{Arc, Weak, atomic::Ordering::Relaxed},
-    time::Duration,
 };
-use tokio::{sync::mpsc, time::Instant};
+use tokio::sync::mpsc;
 
 /// Number of groups that are moved to segments together.
 const GROUPS_PER_MOVE: usize = 256;
 /// Number of attempts to carry the entries of a WAL file forward; after them the file stays until the next `Retire` job.
 const FILE_DRAIN_ATTEMPTS_MAX: usize = 4;
-/// Time without a round over many groups, after which postponed checkpoints are saved.
-const POSTPONED_CHECKPOINTS_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) struct WalRecycler {
     context: Arc<DirectoryContext>,
@@ -45,7 +42,6 @@ pub(super) struct WalRecycler {
     /// Jobs that were taken from `jobs`, and have not been started.
     waiting: VecDeque<RecyclerJob>,
     spares_created: u64,
-    checkpoints_due_at: Option<Instant>,
 }
 
 /// Whether a job may run between the steps of retiring a file. Retention and new WAL files depend on these.
@@ -63,13 +59,12 @@ impl WalRecycler {
         core: Weak<DirectoryCore>,
         jobs: mpsc::UnboundedReceiver<RecyclerJob>,
     ) -> Self {
-        Self { context, core, jobs, waiting: VecDeque::new(), spares_created: 0, checkpoints_due_at: None }
+        Self { context, core, jobs, waiting: VecDeque::new(), spares_created: 0 }
     }
 
     /// Runs jobs until all senders are dropped.
     pub(super) async fn run(mut self) {
         let _panic_guard = PanicGuard(self.context.clone());
-        self.checkpoints_due_at = Some(clock::now() + POSTPONED_CHECKPOINTS_DELAY);
         while let Some(job) = self.next_job().await {
             if self.context.failure().is_some() {
                 continue;
@@ -90,11 +85,7 @@ impl WalRecycler {
         self.receive_jobs();
         if self.waiting.is_empty() {
             self.context.gauges.set_recycler_busy(false);
-            let job = match self.checkpoints_due_at {
-                Some(due_at) => tokio::time::timeout_at(due_at, self.jobs.recv()).await,
-                None => Ok(self.jobs.recv().await),
-            };
-            let job = job.unwrap_or(Some(RecyclerJob::SavePostponedCheckpoints))?;
+            let job = self.jobs.recv().await?;
             self.waiting.push_back(job);
             self.context.gauges.set_recycler_busy(true);
         }
@@ -192,7 +183,6 @@ impl WalRecycler {
             RecyclerJob::SaveCheckpoint(shared) => {
                 drain::move_and_checkpoint(&context, &*self.core()?, std::slice::from_ref(shared)).await
             }
-            RecyclerJob::SavePostponedCheckpoints => self.save_postponed_checkpoints().await,
             RecyclerJob::SaveIndex(shared, range, index) => context.save_index(shared, range, index).await,
             RecyclerJob::SaveCheck(shared, check) => verify::save_check(&context, shared, check).await,
             RecyclerJob::Repair(shared, replacement, done) => {
@@ -211,20 +201,6 @@ impl WalRecycler {
             RecyclerJob::RaiseVersion(version) => self.raise_version(*version).await,
             RecyclerJob::Reclaim | RecyclerJob::Barrier(_) => Ok(()),
         }
-    }
-
-    async fn save_postponed_checkpoints(&mut self) -> io::Result<()> {
-        self.checkpoints_due_at = None;
-        for groups in drain::groups_with_postponed_checkpoint(&self.context).chunks(GROUPS_PER_MOVE) {
-            // The reserve is for deletions.
-            if self.context.is_short_of_space() {
-                self.checkpoints_due_at = Some(clock::now() + POSTPONED_CHECKPOINTS_DELAY);
-                break;
-            }
-            drain::move_and_checkpoint(&self.context, &*self.core()?, groups).await?;
-            self.run_urgent_jobs().await?;
-        }
-        Ok(())
     }
 
     async fn raise_version(&self, version: u16) -> io::Result<()> {
@@ -353,7 +329,6 @@ impl WalRecycler {
     async fn drain_file(&mut self, core: &DirectoryCore, file: u64) -> io::Result<Option<u64>> {
         let context = self.context.clone();
         let all: Vec<_> = context.groups().values().cloned().collect();
-        let idle: Vec<_> = all.iter().filter(|shared| drain::lacks_checkpoint(shared)).cloned().collect();
         let mut groups = Vec::new();
         for shared in all {
             purge::persist_postponed_install(&context, &shared).await?;
@@ -366,19 +341,7 @@ impl WalRecycler {
         if context.is_short_of_space() {
             drain::move_within_scarce_space(&context, core, &groups, file).await?;
         } else {
-            let moved = drain::groups_to_move(&context, &groups, file);
-            let are_many = moved.len() >= GROUPS_PER_MOVE / 2;
-            for groups in moved.chunks(GROUPS_PER_MOVE) {
-                match are_many {
-                    true => {
-                        self.checkpoints_due_at = Some(clock::now() + POSTPONED_CHECKPOINTS_DELAY);
-                        drain::move_many(&context, core, groups).await?;
-                    }
-                    false => drain::move_and_checkpoint(&context, core, groups).await?,
-                }
-                self.run_urgent_jobs().await?;
-            }
-            for groups in idle.chunks(GROUPS_PER_MOVE) {
+            for groups in drain::groups_to_move(&context, &groups, file).chunks(GROUPS_PER_MOVE) {
                 drain::move_and_checkpoint(&context, core, groups).await?;
                 self.run_urgent_jobs().await?;
             }

@@ -80,53 +80,23 @@ fn lacks_checkpoint(group: &&Group) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn postponed_checkpoints_are_saved_after_the_load_ends_after_a_crash_and_before_a_stop() {
-    run_local(async {
-        for ending in ["idle", "crash", "stop"] {
-            let mut fixture = Fixture::new(200, 1_000).await;
-            supply_checkpoints(&fixture);
-            while !fixture.groups.iter().any(|group| lacks_checkpoint(&group)) {
-                assert!(fixture.end < 30, "no checkpoint was postponed");
-                fixture.write(1).await;
-            }
-
-            if ending == "crash" {
-                fixture.restart().await;
-                supply_checkpoints(&fixture);
-            }
-            match ending {
-                "stop" => fixture.directory.save_postponed_checkpoints().await,
-                _ => tokio::time::sleep(Duration::from_secs(60)).await,
-            }
-            assert_eq!(fixture.groups.iter().filter(lacks_checkpoint).count(), 0, "{ending}");
-        }
-    })
-    .await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn many_small_groups_share_syncs_and_save_their_last_checkpoint_once_they_are_idle() {
+async fn many_small_groups_share_syncs_and_save_a_checkpoint_with_every_move() {
     run_local(async {
         let mut fixture = Fixture::new(200, 1_000).await;
         fixture.entries_per_segment = u64::MAX;
         supply_checkpoints(&fixture);
 
         let (syncs, flushes) = (fixture.node.disk.syncs(), fixture.directory.stats().sync_seq);
-        let mut postponed = Vec::new();
         for _ in 0..30 {
             fixture.write(1).await;
-            postponed.push(fixture.groups.iter().filter(lacks_checkpoint).count());
+            assert_eq!(fixture.groups.iter().filter(lacks_checkpoint).count(), 0);
         }
         let others = fixture.node.disk.syncs() - syncs - (fixture.directory.stats().sync_seq - flushes);
         assert!(others < 200, "{others} syncs besides the WAL's");
-        assert_eq!(postponed.iter().max(), Some(&160), "four of five groups should wait for their turn: {postponed:?}");
 
-        let busy = create_group(&fixture.directory, GroupId(GROUP_A.0 + 1_000)).await;
-        for index in 0..400 {
-            append(&busy, vec![entry(index, 1, 14 << 10)]).await.unwrap();
-            busy.note_applied(vec![stamp(index)]);
-            tokio::time::sleep(Duration::from_millis(40)).await;
-        }
+        // The checkpoints that were overwritten in place are durable.
+        fixture.restart().await;
+        assert!(fixture.groups.iter().all(|group| group.shared.state().moved.is_some()));
         assert_eq!(fixture.groups.iter().filter(lacks_checkpoint).count(), 0);
     })
     .await;

@@ -463,7 +463,11 @@ impl Cluster {
     /// request may be carried out twice. Then refreshes the cached metadata from the node that responded, so that the
     /// cache contains the change.
     pub(crate) async fn call_mutating(&self, message: impl Into<Message>) -> Result<Frame, RequestError> {
-        let (connection, frame) = self.call_with_retries(MUTATION_HEDGE_DELAY, message.into()).await?;
+        let message = message.into();
+        // A repair outdates its own plan as it proceeds, so a second node would refuse it.
+        let hedge_delay =
+            if matches!(message, Message::Repair(_)) { self.request_timeout } else { MUTATION_HEDGE_DELAY };
+        let (connection, frame) = self.call_with_retries(hedge_delay, message).await?;
         self.refresh_from(&connection).await;
         Ok(frame)
     }

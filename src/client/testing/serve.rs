@@ -52,6 +52,7 @@ async fn serve_stream(
                 let _ = tokio::time::timeout(Duration::from_millis(wait_ms.into()), changed).await;
                 Some((cluster.with_state(|state| state.metadata(metadata.topics.as_deref())).into(), Vec::new()))
             }
+            Message::Repair(_) => Some((handle_repair(&cluster).await, Vec::new())),
             Message::Heartbeat(heartbeat) => Some((handle_heartbeat(&cluster, node, &heartbeat).await, Vec::new())),
             message => Some((handle_request(&cluster, node, message), Vec::new())),
         };
@@ -78,6 +79,7 @@ fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Mess
                 node,
                 cluster_id,
                 batch_bytes_max: 1 << 20,
+                feature_level: state.feature_level,
                 allows_bulk_connection: !state.has_connection_quota,
                 supports_fetch_sequences: !state.lacks_fetch_sequences,
                 ..Welcome::default()
@@ -125,6 +127,15 @@ fn handle_request(cluster: &FakeCluster, node: NodeId, message: Message) -> Mess
                 .into()
         }
     })
+}
+
+/// Takes long, and refuses the plan from its start on.
+async fn handle_repair(cluster: &FakeCluster) -> Message {
+    if cluster.with_state(|state| std::mem::replace(&mut state.has_started_repair, true)) {
+        return Refused::new(Code::BadRequest, "the plan is outdated").into();
+    }
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    Done {}.into()
 }
 
 async fn handle_heartbeat(

@@ -69,6 +69,8 @@ pub(crate) struct ClusterState {
     pub(crate) fetched_bytes: usize,
     /// Number of fetches that belonged to a sequence.
     pub(crate) sequence_fetches: usize,
+    pub(crate) feature_level: u32,
+    pub(crate) has_started_repair: bool,
     /// Times for which the responses to fetches travel; they are used in rotation.
     pub(crate) fetch_delays: VecDeque<Duration>,
     /// Number of the next fetches that are rejected after their records were read.

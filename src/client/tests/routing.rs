@@ -6,7 +6,7 @@ use crate::{
     testing::{FakeCluster, Fault, TestHost},
 };
 use highwater_protocol::{
-    api::{Code, FindGroup, InitProducer, Message, Refused},
+    api::{Code, FindGroup, InitProducer, Message, REPAIR_SINCE, Refused},
     types::{NodeId, Position, TopicName, TopicPartition},
 };
 use std::{sync::Arc, time::Duration};
@@ -304,4 +304,11 @@ async fn client_looks_up_one_topic_after_another_without_waiting_between_them() 
         client.inner.cluster.topic(topic).await.unwrap();
     }
     assert!(started.elapsed() < SHORT_WAIT, "{:?}", started.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_repair_is_not_sent_to_a_second_node() {
+    let cluster = FakeCluster::new(3);
+    cluster.with_state(|state| state.feature_level = REPAIR_SINCE);
+    cluster.client().await.admin().confirm_repair(1, false).await.unwrap();
 }

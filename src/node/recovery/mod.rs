@@ -196,7 +196,10 @@ async fn repair(node: &Startup, confirmation: Option<api::Repair>, forwards: u8)
         Some(api::Repair { plan: id, .. }) => {
             let message = match description.is_empty() {
                 true => "all Raft groups have a reachable majority; there is nothing to repair".into(),
-                false => format!("plan {id:08x} is not the current plan; run `highwater repair` to see that"),
+                false => format!(
+                    "plan {id:08x} is not the current plan, or has been carried out in part; run `highwater repair` to see \
+                     what remains"
+                ),
             };
             return Err(Refused::with_error_code(ErrorCode::PLAN_OUTDATED, message));
         }

@@ -93,6 +93,11 @@ impl ConnectionRegistry {
         self.count() >= self.0.connections_max / 2
     }
 
+    /// Whether a client may take a slot that only makes it faster. Such slots must not bring the others under their share.
+    pub(super) fn has_spare_slots(&self) -> bool {
+        self.count() <= self.0.connections_max / 8
+    }
+
     /// Reserves a slot for a connection from `ip` (`None` for this process); fails if none is free.
     pub fn admit(&self, ip: Option<IpAddr>) -> Result<ConnectionSlot, &'static str> {
         let reserved = if ip.is_none_or(|ip| ip.to_canonical().is_loopback()) {

@@ -189,7 +189,8 @@ impl<'a> Handshake<'a> {
             return Err(Refused::with_error_code(ErrorCode::LOGIN_FAILED, format!("login failed: {}", error.message)));
         }
         let registration = broker.register_native_client()?;
-        Ok((Welcome { allows_bulk_connection: !registration.has_connection_quota(), ..welcome }, broker, registration))
+        let allows_bulk_connection = !registration.has_connection_quota() && self.gateway.0.clients.has_spare_slots();
+        Ok((Welcome { allows_bulk_connection, ..welcome }, broker, registration))
     }
 }
 

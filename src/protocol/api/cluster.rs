@@ -40,8 +40,8 @@ pub struct Welcome {
     /// Wall clock of the node, in milliseconds since 1970; 0 before release 0.1.4.
     #[serde(rename = "t", default, skip_serializing_if = "crate::types::is_zero")]
     pub time_ms: u64,
-    /// Whether the client may open a second connection for fetches: no connection quota applies to it. Never set before
-    /// release 0.1.4.
+    /// Whether the client may open a second connection for fetches: no connection quota applies to it, and the node has
+    /// connections to spare. Never set before release 0.1.4.
     #[serde(rename = "f", default, skip_serializing_if = "std::ops::Not::not")]
     pub allows_bulk_connection: bool,
     /// Whether `Fetch` may have a `sequence`.

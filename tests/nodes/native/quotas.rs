@@ -297,15 +297,30 @@ fn only_a_client_without_a_connection_quota_is_allowed_a_bulk_connection() {
     with_clients(0, async |cluster, client, _noisy| {
         set_quota(&client, QuotaKind::Connections, Some(5)).await;
         for (name, is_allowed) in [(NOISY, false), ("quiet", true)] {
-            let connection = cluster.node(NodeId(1)).unwrap().local();
-            let mut stream = connection.open().await.unwrap();
-            let hello = Hello { version_min: 1, version_max: 1, client_name: name.into() };
-            stream.sender.send(vec![Frame::new(0, hello)]).await.unwrap();
-            let response = stream.receiver.receive().await.unwrap().message;
-            let Message::Welcome(welcome) = response else { panic!("{response:?}") };
-            assert_eq!(welcome.allows_bulk_connection, is_allowed, "{name}");
+            assert_eq!(allows_bulk_connection(&cluster, name).await, is_allowed, "{name}");
         }
     });
+}
+
+#[test]
+fn node_with_few_free_connections_allows_no_bulk_connection() {
+    TestCluster::builder().nodes(1).configure(|config| config.pools.connections = 80).run(async |cluster| {
+        assert!(allows_bulk_connection(&cluster, "quiet").await);
+        let _others: Vec<_> = (0..10).map(|_| cluster.node(NodeId(1)).unwrap().local()).collect();
+        sleep(Duration::from_millis(100)).await;
+        assert!(!allows_bulk_connection(&cluster, "quiet").await);
+    });
+}
+
+async fn allows_bulk_connection(cluster: &TestCluster, name: &str) -> bool {
+    let connection = cluster.node(NodeId(1)).unwrap().local();
+    let mut stream = connection.open().await.unwrap();
+    let hello = Hello { version_min: 1, version_max: 1, client_name: name.into() };
+    stream.sender.send(vec![Frame::new(0, hello)]).await.unwrap();
+    match stream.receiver.receive().await.unwrap().message {
+        Message::Welcome(welcome) => welcome.allows_bulk_connection,
+        other => panic!("{other:?}"),
+    }
 }
 
 #[test]

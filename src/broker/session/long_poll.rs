@@ -191,7 +191,8 @@ impl SessionMachine {
         }
 
         let PendingFetch { stream_id, fetch, .. } = &self.fetches[&id];
-        let rotation = self.rotations.get(stream_id).copied().unwrap_or_default();
+        // A sequence spans streams, and has rotated its partitions already.
+        let rotation = self.rotations.get(stream_id).copied().filter(|_| fetch.sequence == 0).unwrap_or_default();
         self.effects.push(Effect::ReadForFetch { id, first_index: rotation % fetch.partitions.len().max(1) });
     }
 

@@ -184,3 +184,14 @@ async fn backlog_with_gaps_is_read_in_order_through_random_seeks_pauses_errors_a
         assert!(cluster.with_state(|state| state.sequence_fetches) > 10, "seed {seed}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn partitions_with_a_backlog_take_turns() {
+    let mut fixture = Fixture::start(1, 8, |_, _| ()).await;
+    let mut served = std::collections::BTreeSet::new();
+    for _ in 0..RECORDS / 2 {
+        let records = fixture.consumer.poll(Duration::from_secs(20)).await.unwrap();
+        served.extend(records.iter().map(|record| record.partition));
+    }
+    assert_eq!(served.len(), 8, "{served:?}");
+}

@@ -27,6 +27,7 @@ pub struct FetchSequences(Mutex<VecDeque<(u64, Arc<Mutex<Progress>>)>>);
 struct Progress {
     /// Offsets at which to continue, for partitions of the latest fetch.
     next_offsets: BTreeMap<TopicPartition, u64>,
+    turns: u64,
     has_ended: bool,
 }
 
@@ -42,7 +43,12 @@ impl FetchSequences {
     /// it is to get an empty response. Cancel safe.
     pub async fn take_turn(&self, fetch: &mut Fetch) -> Option<Turn> {
         let progress = self.find_or_insert(fetch.sequence).await.lock_owned();
-        let progress = tokio::time::timeout(TURN_WAIT_MAX, progress).await.ok().filter(|state| !state.has_ended)?;
+        let mut progress = tokio::time::timeout(TURN_WAIT_MAX, progress).await.ok().filter(|state| !state.has_ended)?;
+
+        // The first partition may fill the response, so each is first in turn.
+        let first = fetch.sequence.wrapping_add(progress.turns).checked_rem(fetch.partitions.len() as u64);
+        fetch.partitions.rotate_left(first.and_then(|first| first.try_into().ok()).unwrap_or(0));
+        progress.turns += 1;
 
         fetch.wait_ms_max = 0;
         let mut start_offsets = BTreeMap::new();
@@ -69,7 +75,7 @@ impl FetchSequences {
 impl Turn {
     /// Records where the response ends, and adds to it where it starts.
     pub fn finish(mut self, fetched: &mut Fetched) {
-        let Progress { next_offsets, has_ended } = &mut *self.progress;
+        let Progress { next_offsets, has_ended, turns: _ } = &mut *self.progress;
         next_offsets.retain(|partition, _| self.start_offsets.contains_key(partition));
 
         let mut bytes = 0;

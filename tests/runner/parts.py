@@ -125,7 +125,7 @@ def lints(options: Options) -> list[Part]:
         f"cd tests; ../{VENV}/bin/ruff check",
         f"cd tests; ../{VENV}/bin/ruff format --diff runner storage",
         f"cd tests; ../{VENV}/bin/mypy",
-        "shellcheck .ci/* config/release/{build,debian/{postinst,prerm,postrm}}"
+        "shellcheck .ci/* config/release/{build,train,debian/{postinst,prerm,postrm}}"
         " tests/{release/*,macos,compare/{run,cost},model/inject}",
         "gofmt -d tests/compare/load tests/interop/{{archive,mirror,tools}/go,rocketmq/go-grpc} | diff /dev/null -",
         "go vet -C tests/compare/load ./...",
@@ -345,7 +345,7 @@ def packaging() -> list[Part]:
             "the binary on an old glibc, and the Debian package",
             shell("tests/release/run"),
             [*NAMESPACES, MICROMAMBA, debian("systemd-analyze", "systemd"), debian("pgrep", "procps")],
-            [Part("build-release", "the release files", shell("config/release/build"), RUST)],
+            [Part("build-release", "the release files", shell("config/release/build"), [*RUST, tools.LLVM_TOOLS, GO])],
         ),
         Part("macos", "compilation for macOS on Apple silicon", shell("tests/macos"), [*RUST, MICROMAMBA]),
     ]

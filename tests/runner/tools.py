@@ -21,15 +21,16 @@ def debian(program: str, package: str = "", probe: str = "") -> Tool:
     return Tool(program, probe or f"command -v {program}", line, f"install the package {package}")
 
 
-def _component(name: str, subcommand: str) -> Tool:
+def _component(name: str, probe: str) -> Tool:
     install = f"rustup component add {name}"
-    return Tool(name, f"cargo {subcommand} --version", install, f"run `{install}`")
+    return Tool(name, probe, install, f"run `{install}`")
 
 
 CC = debian("cc", "gcc libc6-dev")
 RUST = [Tool("cargo", "cargo --version", None, "install Rust with rustup"), CC]
-RUSTFMT = _component("rustfmt", "fmt")
-CLIPPY = _component("clippy", "clippy")
+RUSTFMT = _component("rustfmt", "cargo fmt --version")
+CLIPPY = _component("clippy", "cargo clippy --version")
+LLVM_TOOLS = _component("llvm-tools", 'test -x "$(rustc --print target-libdir)/../bin/llvm-profdata"')
 
 VENV = "target/tools/python"
 PYTHON = [

@@ -37,6 +37,7 @@ var (
 	fsync      = flag.Bool("fsync", false, "Kafka: set flush.messages=1")
 	rate       = flag.Int("rate", 0, "Kafka: records per second to a consumer group, instead of the closed loop")
 	fillTopic  = flag.String("fill", "", "Kafka: only write to this existing topic, until the process is killed")
+	keepTopic  = flag.Bool("keep", false, "do not delete the topic afterwards")
 
 	isSwitch      = flag.Bool("switch", false, "forward packets between the IP addresses of -servers instead of the load")
 	delay         = flag.Duration("delay", 0, "switch: round trip between two hosts")
@@ -123,7 +124,10 @@ func run() error {
 	} else {
 		result, err = produce(topic)
 	}
-	if err := errors.Join(err, topic.delete()); err != nil {
+	if !*keepTopic {
+		err = errors.Join(err, topic.delete())
+	}
+	if err != nil {
 		return err
 	}
 	return json.NewEncoder(os.Stdout).Encode(result)

@@ -227,3 +227,35 @@ fn node_transfers_leadership_before_exiting_on_sigterm() {
     assert!(status.success(), "{status}");
     eprintln!("SIGINT: exit after {}", format_seconds(signalled_at.elapsed()));
 }
+
+#[test]
+fn node_stopped_under_load_logs_no_failed_replica() {
+    let _guard = support::run_exclusively();
+    const PARTITIONS: u32 = 200;
+    let mut cluster = Cluster::start_three_nodes("");
+    let runtime = support::runtime();
+    let name = topic("ledger");
+    let client = runtime.block_on(cluster.client());
+    runtime.block_on(support::create_topic(&client, &name, PARTITIONS));
+
+    let acked = Arc::<Mutex<AckedRecords>>::default();
+    let stop = Arc::<AtomicBool>::default();
+    let start_writer =
+        |_| runtime.spawn(produce_until_stopped(client.clone(), name.clone(), PARTITIONS, acked.clone(), stop.clone()));
+    let writers: Vec<_> = (0..10).map(start_writer).collect();
+
+    for id in 1..=3 {
+        runtime.block_on(support::wait_until_healthy(&client));
+        let before = acked.lock().len();
+        support::wait_until("records are acknowledged", || (acked.lock().len() >= before + 5_000).then_some(()));
+
+        assert!(cluster.stop(id, Signal::TERM).success());
+        let log = cluster.read_log(id);
+        assert!(!log.contains("replica failed"), "{log}");
+        cluster.start(id);
+        cluster.wait_until_ready();
+    }
+
+    stop.store(true, Relaxed);
+    runtime.block_on(futures_util::future::try_join_all(writers)).unwrap();
+}

@@ -358,7 +358,10 @@ impl ReplicaManager {
         }
 
         self.lock_restart_tracker().closing.insert(group);
-        hosted.replica_handle.close();
+        // A leader stops serving first. A follower may still get entries, and Raft fails if no actor applies them.
+        if hosted.raft.role().borrow().leading {
+            hosted.replica_handle.close();
+        }
         // A separate task does the closing: the caller may be cancelled, and a half-closed replica could never be
         // opened again.
         let this = self.clone();
@@ -366,6 +369,7 @@ impl ReplicaManager {
         let log_filter = crate::log_filter::LogFilter::current();
         self.0.env.spawn(async move {
             log_filter.scope(hosted.raft.close()).await;
+            hosted.replica_handle.close();
             hosted.replica_handle.stopped().await;
             this.lock_restart_tracker().closing.remove(&group);
             this.0.reconcile_needed.notify_one();

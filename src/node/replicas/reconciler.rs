@@ -244,18 +244,9 @@ impl ReplicaManager {
         let close = |(group, replica, handle)| {
             // The reopened replica must not publish lower watermarks while it replays its log.
             self.lock_restart_tracker().keep_failed_replica_handle(group, replica, handle);
-            self.close_quietly(group)
+            self.close(group)
         };
         stream::iter(deleted).for_each_concurrent(CONCURRENT_OPENS_MAX, close).await;
-    }
-
-    /// Closes a replica that may still get entries. Raft would log an error if no actor applied them.
-    async fn close_quietly(&self, group: GroupId) {
-        let raft = self.0.hosted.lock().get(&group).map(|hosted| hosted.raft.clone());
-        if let Some(raft) = raft.filter(|raft| !raft.role().borrow().leading) {
-            raft.close().await;
-        }
-        self.close(group).await;
     }
 
     async fn start_replica(
@@ -293,7 +284,7 @@ impl ReplicaManager {
     pub(crate) async fn remove(&self, groups: &[GroupId]) -> Result<(), NodeError> {
         let remove_one = |group: GroupId| async move {
             tracing::info!(raft_group = %self.name_of(group), "removing replica");
-            self.close_quietly(group).await;
+            self.close(group).await;
             set_aside::keep_if_discarded(&self.0.directory, &self.0.controller, group, &self.name_of(group)).await;
             // A Raft group that has only moved away still has its leader.
             if !self.0.controller.metadata().groups.contains_key(&group) {

@@ -158,7 +158,7 @@ impl GroupRow {
             (Some(_), _, Some(end)) => format!("records from offset {end}"),
             (Some(_), false, None) => "the latest records".into(),
             (None, ..) if group.group == highwater_protocol::limits::CONTROLLER_GROUP => {
-                "the latest changes to topics and nodes".into()
+                "the latest changes to topics, nodes, users and ACLs".into()
             }
             (None, true, _) => "all its consumer groups".into(),
             (None, false, _) => "the latest offset commits".into(),
@@ -304,6 +304,10 @@ impl Report {
         text += &format!("\n\n{}", output::format_table(GroupRow::COLUMNS, lines));
         if !self.lost_nodes.is_empty() {
             text += &format!("\n\nunreachable nodes, whose data is given up: {}", join(&self.lost_nodes));
+        }
+        if self.raft_groups.iter().any(|row| row.group == highwater_protocol::limits::CONTROLLER_GROUP) {
+            text += "\n\nrevoked access may be valid again after the repair; check `highwater user list`, `highwater acl \
+                     list` and `highwater security status`";
         }
         if !self.offsets_beyond_end.is_empty() {
             text += &format!("\n\n{}", output::format_rows(&self.offsets_beyond_end));

@@ -32,6 +32,7 @@ fn cli_repair_continues_from_the_last_of_three_nodes_and_fences_the_others() {
 
     let repaired = run(&cluster, &format!("repair --confirm {}", plan["plan"].as_str().unwrap()));
     assert!(repaired.contains("records from offset 4"), "{repaired}");
+    assert!(repaired.contains("revoked access may be valid again"), "{repaired}");
     run(&cluster, "produce orders --file lines");
 
     cluster.start(2);

@@ -39,9 +39,11 @@ impl Broker {
         Authenticator::new(self.logins.clone(), move || {
             controller.with_metadata(|metadata| match controller.has_caught_up(metadata) {
                 true => Ok(Arc::new(metadata.security.clone())),
-                false => {
-                    Err(Refused::new(Code::NotReady, "this node has not loaded the cluster's users yet: try again"))
-                }
+                false => Err(Refused::new(
+                    Code::NotReady,
+                    "this node has not loaded the cluster's users yet: try again, or use a superuser listener if most \
+                     nodes are lost",
+                )),
             })
         })
     }

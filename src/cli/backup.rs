@@ -148,6 +148,7 @@ pub(super) async fn backup_security(context: &CommandContext, args: SecurityArgs
 pub(super) async fn restore_security(context: &CommandContext, args: SecurityArgs) -> anyhow::Result<()> {
     let SecurityArgs { file, key_file } = args;
     let keys = read_keys(Some(key_file))?;
+    let current_mode = context.request(async |admin| admin.security().await).await?.mode;
     let summary = context.request(async |admin| admin.restore_security(&file, &keys).await).await?;
 
     for entry in &summary.skipped {
@@ -155,9 +156,9 @@ pub(super) async fn restore_security(context: &CommandContext, args: SecurityArg
     }
     output::eprint_line("warning: users, tokens, keys and ACLs that were removed after the backup are valid again");
     let (entries, mode) = (summary.entries, summary.mode);
-    if mode != SecurityMode::Off {
+    if current_mode != SecurityMode::Enforce && ![SecurityMode::Off, current_mode].contains(&mode) {
         output::eprint_line(format!(
-            "note: the security mode is not restored; to set the saved one, run `highwater security {mode}`"
+            "warning: the ACLs are not enforced here; to set the saved security mode, run `highwater security {mode}`"
         ));
     }
     let value = serde_json::json!({ "entries": entries, "mode": mode.name(), "skipped": summary.skipped });

@@ -149,3 +149,19 @@ fn restore_of_users_brings_back_all_passwords_but_that_of_the_caller() {
     run(&cluster, &format!("{AS_ADMIN} security status"));
     run(&cluster, "--user shop --password-file old.password security status");
 }
+
+#[test]
+fn restore_of_users_brings_back_the_password_of_a_caller_that_has_none() {
+    let _guard = support::run_exclusively();
+    let cluster = Cluster::start_one_node("");
+    let write = |file: &str, text: &str| fs::write(cluster.dir.path().join(file), text).unwrap();
+    write("backup.key", &"a".repeat(64));
+    write("admin.password", "the secret");
+    run(&cluster, "user create admin --new-password-file admin.password");
+    run(&cluster, "security backup users.json --key-file backup.key");
+    run(&cluster, "user delete admin");
+    write("admin.token", &run(&cluster, "user token create admin"));
+
+    run(&cluster, "--token-file admin.token security restore users.json --key-file backup.key");
+    run(&cluster, &format!("{AS_ADMIN} security status"));
+}

@@ -73,7 +73,8 @@ impl Admin {
     }
 
     /// Adds the entries of a [`backup_security`](Self::backup_security) file. They replace the passwords and quotas of
-    /// the same users, except the caller's password. Nothing is deleted, and what was revoked since is valid again.
+    /// the same users, except a password that the caller has. Nothing is deleted, and what was revoked since is valid
+    /// again.
     ///
     /// # Errors
     /// Fails without a change if the file is damaged or its key is missing, and otherwise like
@@ -88,7 +89,9 @@ impl Admin {
         });
 
         // The caller would lose its login, and may not know its former password.
-        if let Principal::User(caller) = self.security().await?.principal {
+        if let Principal::User(caller) = self.security().await?.principal
+            && self.users().await?.users.iter().any(|user| user.name == caller && !user.credentials.is_empty())
+        {
             let count = changes.len();
             changes.retain(|change| !matches!(change, SecurityChange::SetCredential { user, .. } if *user == caller));
             skipped.extend((changes.len() < count).then(|| format!("the password of {caller}, who runs the restore")));

@@ -35,7 +35,7 @@ pub struct WatermarkSamples {
     pub time_offsets: BTreeMap<(TopicPartition, i64), u64>,
 }
 
-/// The sampled watermarks of the partitions that a node hosts, or that the groups it coordinates read.
+/// The sampled watermarks of the partitions that a node has led, or that the groups it coordinates read.
 #[derive(Debug, Default)]
 pub struct ConsumerLagTracker {
     sampled_at: Option<Instant>,

@@ -1,14 +1,14 @@
 //! Samples the watermarks from which the lag of consumer groups is computed, and publishes the lag of the groups that
 //! this node coordinates.
 //!
-//! Partitions with a replica here are sampled even if no such group reads them. So the ages of their records are known
-//! when a group starts to read, or its coordinator moves here.
+//! Partitions that this node leads are sampled even if no such group reads them, so that a new group's lag is known at
+//! once. Followers are never sampled: the records that one catches up on would count as new.
 
 use crate::{startup::Startup, sweep};
 use highwater_broker::{
     consumer_group::{Groups, Lag, TopicProgress, WatermarkSamples},
     metrics::{ConsumerGroupLabels, Metrics},
-    partition::Partitions,
+    partition::{Partitions, Role},
     peer::{record_ages, watermarks},
 };
 use highwater_protocol::{
@@ -49,13 +49,16 @@ pub(crate) async fn run(Startup { manager, partitions, controller, peer_client, 
 
         let mut samples = WatermarkSamples::default();
         let _ = timeout(TIME_SEARCH_TIMEOUT, find_start_times(&progress, &partitions, &mut samples)).await;
-        // A local follower may be far behind, so its range counts only if the leader does not respond.
+        // Without local replicas to respond, each partition's leader is asked.
+        let no_replicas = Partitions::default();
         let remote = consumed.iter().copied();
-        let remote = watermarks::fetch_offset_ranges(remote, &partitions, &controller, &*peer_client).await;
+        let remote = watermarks::fetch_offset_ranges(remote, &no_replicas, &controller, &*peer_client).await;
         let hosted = partitions.all();
         for (partition, handle) in hosted.iter() {
             let local = handle.watermarks();
-            samples.ranges.extend(local.ready.then_some((*partition, local.log_start..local.high_watermark)));
+            if local.ready && local.role == Role::Leader {
+                samples.ranges.insert(*partition, local.log_start..local.high_watermark);
+            }
             tokio::task::coop::consume_budget().await;
         }
         samples.ranges.extend(remote.into_iter().map(|(partition, it)| (partition, it.log_start..it.high_watermark)));

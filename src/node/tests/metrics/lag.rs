@@ -146,6 +146,31 @@ fn lag_in_seconds_keeps_growing_when_the_coordinator_moves() {
 }
 
 #[test]
+fn lag_in_seconds_is_right_at_a_coordinator_whose_replicas_were_behind() {
+    TestCluster::builder().seed(38).run(async |cluster| {
+        let client = cluster.client().await;
+        create_filled_topic(&client, ALPHA, &[3, 5]).await;
+        tokio::time::sleep(secs(30)).await;
+        let node = coordinator(&cluster);
+        let groups = cluster.node(node).unwrap().groups().clone();
+        join_kafka_members(&groups).await;
+        commit_in_first_partition(&groups, &client, 3).await;
+
+        cluster.isolate(node);
+        tokio::time::sleep(secs(10)).await;
+        send_records(&client, ALPHA, &[1]).await;
+        tokio::time::sleep(secs(180)).await;
+        cluster.heal();
+        tokio::time::sleep(secs(40)).await;
+        assert_eq!(coordinator(&cluster), node);
+
+        let partitions = client.admin().group_description(&READERS).await.unwrap().partitions;
+        let first = partitions.iter().find(|it| it.name == ALPHA.as_str() && it.partition == 0).unwrap();
+        assert_eq!(first.lag_ms.unwrap() / 60_000, 3);
+    });
+}
+
+#[test]
 fn lag_in_seconds_survives_a_restart_of_all_nodes() {
     TestCluster::builder().seed(37).run(async |cluster| {
         let client = cluster.client().await;

@@ -1,12 +1,12 @@
 //! The comparison of the controller's and the coordinators' state with the bucket.
 
 use super::{fork, is_superseded};
-use crate::{COMMAND_TIMEOUT, PartitionError, Service, format::manifest::Key, recovery::Catalog};
+use crate::{BucketError, COMMAND_TIMEOUT, PartitionError, Service, format::manifest::Key, recovery::Catalog};
 use highwater_broker::controller::{CONTROLLER_GROUP, machine::Metadata};
 use highwater_protocol::{
     api::TopicState,
     copy::Copier,
-    types::{TopicId, encode},
+    types::{TopicId, TopicName, encode},
 };
 use highwater_raft::GroupId;
 use highwater_util::ArchiveBug;
@@ -54,10 +54,10 @@ pub(crate) async fn compare_cluster(
     service.controller.sync(COMMAND_TIMEOUT).await.map_err(|_| PartitionError::Outdated)?;
     for &(group, term) in led.iter().filter(|_| !ArchiveBug::BucketNotCompared.is_injected()) {
         let key = if group == CONTROLLER_GROUP { Key::Cluster } else { Key::Offsets(group.0) };
-        let topic = if key == Key::Cluster { lost_topic(&service.metadata(), catalog, seen)? } else { None };
+        let lost = if key == Key::Cluster { lost_topics(&service.metadata(), catalog, seen)? } else { Vec::new() };
         let has_later_metadata = key == Key::Cluster && has_later_metadata(service, catalog).await;
-        let difference = match topic {
-            Some(topic) => format!("the bucket has partitions of topic {} that this cluster lacks", topic.name),
+        let difference = match lost.first() {
+            Some(topic) => format!("the bucket has partitions of topic {topic} that this cluster lacks"),
             None if is_superseded(service, catalog, key, term) || has_later_metadata => {
                 "the bucket has a later state of this cluster".into()
             }
@@ -88,12 +88,17 @@ pub(crate) async fn identify_entry(service: &Service, index: Option<u64>) -> Opt
     Some((index, crc32c::crc32c_append(crc32c::crc32c(&entry.term.to_be_bytes()), &entry.payload.contiguous())))
 }
 
-fn lost_topic(metadata: &Metadata, catalog: &Catalog, seen: &SeenTopics) -> Result<Option<TopicState>, PartitionError> {
+/// Returns the catalog's tiered topics that the cluster lacks, or of which it has fewer partitions.
+pub(crate) fn lost_topics(
+    metadata: &Metadata,
+    catalog: &Catalog,
+    seen: &SeenTopics,
+) -> Result<Vec<TopicName>, BucketError> {
     let history = catalog.newest.get(&Key::Cluster).and_then(|found| found.entry.history.as_ref());
     let would_know = history.is_some_and(|history| history.deleted.is_some());
     let is_lost = |saved: &TopicState| match metadata.topic(saved.id) {
         Some(topic) => topic.partitions.len() < saved.partitions as usize,
         None => would_know && !is_kept(metadata, saved.id) && !seen.was_deleted(metadata, saved.id),
     };
-    Ok(catalog.topics()?.into_iter().filter(|topic| topic.is_tiered).find(is_lost))
+    Ok(catalog.topics()?.into_iter().filter(|topic| topic.is_tiered).filter(is_lost).map(|topic| topic.name).collect())
 }

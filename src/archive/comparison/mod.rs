@@ -10,7 +10,7 @@ mod cluster;
 mod lost_entries;
 
 pub use adoption::SurvivingState;
-pub(crate) use cluster::{SeenTopics, compare_cluster, identify_entry, is_kept};
+pub(crate) use cluster::{SeenTopics, compare_cluster, identify_entry, is_kept, lost_topics};
 
 use crate::{
     COMMAND_TIMEOUT, PartitionError, Service,

@@ -15,6 +15,7 @@ mod verify;
 
 pub(crate) use catalog::{Catalog, Catalogs, last_written_ms};
 pub(crate) use requests::serve;
+pub(crate) use restore::list;
 pub(crate) use save::{SavedRevisions, save_periodically};
 pub(crate) use saved_log::SavedLog;
 pub(crate) use tails::{end_transactions, find_in_packs};

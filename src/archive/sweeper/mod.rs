@@ -11,7 +11,7 @@ mod partition;
 
 use crate::{
     BucketError, COMMAND_TIMEOUT, Service,
-    comparison::{SeenTopics, is_kept, is_superseded},
+    comparison::{SeenTopics, is_kept, is_superseded, lost_topics},
     damage::Blocks,
     deletion::{self, Contents, Facts, Verdict},
     format::{
@@ -23,7 +23,7 @@ use crate::{
     leader_term,
     lineage::{continuations, owned_by, taken_over},
     lists,
-    recovery::SavedRevisions,
+    recovery::{self, SavedRevisions},
 };
 use descendants::Descendants;
 use futures_util::{StreamExt as _, stream};
@@ -110,9 +110,13 @@ impl Sweeper<'_> {
         let Some(old) = metadata.archive_ids().skip(1).find(|id| !owned.contains(id)) else { return Ok(None) };
         let others = continuations(self.service, old).await?;
         let others = Vec::from_iter(others.iter().map(|id| format!(", and likewise from {id}"))).concat();
+        let catalog = self.service.bucket().catalog(old, clock::now()).await?;
+        // The fork must be reported even if its topics cannot be read.
+        let lost = lost_topics(&metadata, &catalog, self.seen).unwrap_or_default();
+        let lost = recovery::list(lost).map_or_else(String::new, |names| format!(", including partitions of {names},"));
         Ok(Some(format!(
             "the bucket had a later state of this cluster, which now continues under the id {:016x}, and deletes nothing \
-             below {old:016x}; copy what it lacks with `highwater archive restore {old:016x} --topic TOPIC --as \
+             below {old:016x}; copy what it lacks{lost} with `highwater archive restore {old:016x} --topic TOPIC --as \
              NAME`{others}; then run `highwater archive take-over {old:016x} --discard-newer`",
             self.cluster
         )))

@@ -178,6 +178,7 @@ async fn topic_that_older_disks_lack_is_kept_and_can_be_restored(mut world: Worl
     world.return_to(&disks).await;
     world.wait_for_problem("--discard-newer").await?;
     sleep(2 * TWO_SWEEPS).await;
+    world.wait_for_problem("including partitions of orders").await?;
     world.client.admin().restore_archived_topic(old, &ORDERS, &ORDERS, |_| ()).await?;
     world.expect(0..40).await
 }

@@ -214,7 +214,7 @@ fn unfinished_topics(service: &Service, source: u64, saved: &ClusterState) -> Re
 }
 
 /// Names the first items; `None` if there are none.
-pub(super) fn list(items: impl IntoIterator<Item = impl ToString>) -> Option<String> {
+pub(crate) fn list(items: impl IntoIterator<Item = impl ToString>) -> Option<String> {
     let mut items = items.into_iter();
     let mut names: Vec<_> = items.by_ref().take(NAMED_MAX).map(|item| item.to_string()).collect();
     names.extend(Some(items.count()).filter(|more| *more > 0).map(|more| format!("and {more} more")));

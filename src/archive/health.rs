@@ -21,6 +21,7 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(3);
 pub(crate) enum Reporter {
     Registration,
     Uploader,
+    Restore,
     Manifests,
     Positions,
     Sweeper,
@@ -214,7 +215,10 @@ impl Service {
         let failing = failing.max_by_key(|(.., at)| *at).map(|(_, reason, _)| {
             format!("the bucket is unavailable, so archived records cannot be read and new ones stay on disk: {reason}")
         });
-        let mut problems: Vec<_> = failing.into_iter().chain(state.problems.values().cloned()).collect();
+        // The next round of manifests may come seconds after the end of a restore.
+        let is_restoring = || self.metadata().topics.values().any(|topic| topic.settings.is_restoring());
+        let reported = state.problems.iter().filter(|(reporter, _)| **reporter != Reporter::Restore || is_restoring());
+        let mut problems: Vec<_> = failing.into_iter().chain(reported.map(|(_, problem)| problem.clone())).collect();
 
         state.damaged.retain(|(partition, id), _| {
             let handle = self.partitions.find(*partition).filter(|handle| handle.watermarks().log_start < id.end);

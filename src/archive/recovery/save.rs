@@ -142,11 +142,8 @@ pub(crate) async fn save_periodically(service: &Service, cluster: u64, revisions
                 saved.positions.publish(service);
                 bucket.findings().set(Reporter::Manifests, saved.obstacle.clone().or_else(|| saved.problem(service)));
                 bucket.findings().set(Reporter::Positions, saved.positions.problem(service, interval));
-                let pause = if saved.obstacle.is_some() || saved.complete_ms == 0 {
-                    interval.min(RETRY_DELAY)
-                } else {
-                    interval
-                };
+                let is_held_back = saved.obstacle.is_some() || bucket.findings().has_problem(Reporter::Restore);
+                let pause = if is_held_back || saved.complete_ms == 0 { interval.min(RETRY_DELAY) } else { interval };
                 tokio::time::sleep_until(started + pause).await;
             }
             Err(error) => {
@@ -184,10 +181,15 @@ impl Round<'_> {
         let (service, bucket) = (self.service, self.service.bucket());
         let started_ms = bucket.env().now_ms();
         self.next.complete_ms = started_ms;
-        match self.restore_in_progress().await? {
-            Some(source) => self.hold_back(Some(format!(
+        let source = self.restore_in_progress().await?;
+        let problem = source.map(|source| {
+            format!(
                 "the restore is incomplete; unless it is running, run `highwater archive restore {source:016x}` again"
-            ))),
+            )
+        });
+        bucket.findings().set(Reporter::Restore, problem);
+        match source {
+            Some(_) => self.hold_back(None),
             None => {
                 self.save_cluster(seen).await?;
                 for (handle, term) in service.led_partitions() {

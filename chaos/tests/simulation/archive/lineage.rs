@@ -7,6 +7,7 @@ tests! {
     1: drill_holds_back_no_deletion,
     1: third_cluster_takes_over_both_ancestors,
     1: incomplete_restore_is_reported_and_takes_over_nothing,
+    3: slow_restore_is_not_reported_as_incomplete_after_its_end,
     1: restore_with_a_key_warns_of_unencrypted_manifests,
     3: topic_is_restored_beside_its_original_with_positions_and_objects_of_its_own,
     1: resumed_restore_does_not_take_over_records_that_it_lacks,
@@ -90,6 +91,28 @@ async fn incomplete_restore_is_reported_and_takes_over_nothing(world: World) -> 
     let fourth = third.second().await;
     fourth.restore(second.cluster_id()).await?;
     fourth.expect(20..22).await.context("after the restore was given up")
+}
+
+async fn slow_restore_is_not_reported_as_incomplete_after_its_end(world: World) -> Result<()> {
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS)).await?;
+    world.produce(0..10).await?;
+    sleep(2 * TWO_ROUNDS).await;
+    let source = world.cluster_id();
+    world.stop();
+
+    let second = world.second().await;
+    world.bucket.set_faults(failing("put", RECORDS));
+    let delay = async {
+        let reported = second.wait_for_problem("the restore is incomplete").await;
+        world.bucket.set_faults(StoreFaults::default());
+        reported
+    };
+    tokio::try_join!(second.restore(source), delay)?;
+
+    let problems = second.problems().await;
+    ensure!(!problems.concat().contains("the restore is incomplete"), "{problems:?}");
+    Ok(())
 }
 
 async fn restore_with_a_key_warns_of_unencrypted_manifests(world: World) -> Result<()> {

@@ -17,7 +17,7 @@ pub(super) use topic::topic;
 
 use super::Catalog;
 use crate::{
-    BucketError, COMMAND_TIMEOUT, Service,
+    BucketError, COMMAND_TIMEOUT, POLL_INTERVAL, Service,
     format::{
         manifest::Key,
         names::{self, Folder},
@@ -142,7 +142,6 @@ pub(super) async fn cluster(
     );
     restore.note("these mirrors are not restored, and their topics are writable", &saved.mirrors);
     restore.run(&saved).await?;
-    service.bucket().findings().set(crate::health::Reporter::Manifests, None);
 
     let mut finished = report.borrow().clone();
     finished.is_done = true;
@@ -150,6 +149,8 @@ pub(super) async fn cluster(
     let written_ms = catalog.written_ms.filter(|_| restore.unfinished.len() == saved.topics.len());
     finished.clusters = vec![construct!(ArchivedCluster { id: source, written_ms })];
     retry(async || service.bucket().put_value(Folder::Restored.name(cluster, &[source]), &finished).await).await?;
+    // Each node reports an incomplete restore until its next poll.
+    tokio::time::sleep(2 * POLL_INTERVAL).await;
     report.replace(finished);
     Ok(())
 }

@@ -17,10 +17,21 @@ const STREAM_PARTITIONS: u32 = 3;
 const READERS: GroupName = GroupName::from_static("readers");
 /// A producer's pause after each record.
 const PAUSE: Duration = Duration::from_millis(400);
+const MARKER_PREFIX: &str = "<stream record ";
 
 /// Returns a text that only the stream's record with this value contains.
 pub(super) fn marker(value: u64) -> String {
-    format!("<stream record {value}>")
+    format!("{MARKER_PREFIX}{value}>")
+}
+
+/// Whether `bytes` have the marker of a record that follows `value` in its partition.
+pub(super) fn has_later_marker(bytes: &[u8], value: u64) -> bool {
+    let parse = |at: usize| {
+        let digits = bytes[at + MARKER_PREFIX.len()..].split(|byte| *byte == b'>').next()?;
+        str::from_utf8(digits).ok()?.parse::<u64>().ok()
+    };
+    let mut values = memchr::memmem::find_iter(bytes, MARKER_PREFIX).filter_map(parse);
+    values.any(|other| other > value && other >> 32 == value >> 32)
 }
 
 /// Runs a workload of the harness.

@@ -144,7 +144,8 @@ impl Rehearsal {
         // The node may recycle or delete a damaged file before the scrub reads it. A newer record is damaged then.
         for attempt in 1..=5 {
             let acked = self.ledger.borrow().stream_acks.iter().rev().take(age / attempt).next_back().copied();
-            let marker = native::marker(acked.context("the stream has no records")?.1);
+            let (_, value) = acked.context("the stream has no records")?;
+            let marker = native::marker(value);
             let damaged = overwrite(&cluster.data_dir(node), &marker)?;
             cluster.run(&format!("cluster scrub --node {node}")).await?;
             if damage_found().await? > found_before {
@@ -153,7 +154,9 @@ impl Rehearsal {
 
             let remains = |(path, at): &&(PathBuf, usize)| {
                 let bytes = fs::read(path).unwrap_or_default();
-                bytes.get(*at) == Some(&DAMAGE) && bytes[at + 1..].starts_with(&marker.as_bytes()[1..])
+                let is_there = bytes.get(*at) == Some(&DAMAGE) && bytes[at + 1..].starts_with(&marker.as_bytes()[1..]);
+                // A recycled file of the write-ahead log has unused copies of old records after the new ones.
+                is_there && !native::has_later_marker(&bytes[..*at], value)
             };
             if let Some((path, at)) = damaged.iter().find(remains) {
                 bail!("after a scrub, the status reports no damage, but byte {at} of {path:?} is damaged");

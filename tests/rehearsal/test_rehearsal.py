@@ -1,10 +1,7 @@
-"""Gives `highwater-chaos rehearse` its Java clients and an S3 bucket, and runs several seeds at once."""
+"""Gives `highwater-chaos rehearse` its Java clients and an S3 bucket. One seed keeps about one core busy."""
 
 import tempfile
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from pathlib import Path
-from subprocess import PIPE, STDOUT
 
 import pytest
 
@@ -22,23 +19,11 @@ def test_dress_rehearsal_accounts_for_every_record(request: pytest.FixtureReques
     class_path = compile_java(pom, "kafka,rocketmq,artemis", *Path(__file__).parent.glob("*.java"))
     results = Path(tempfile.mkdtemp(prefix="rehearsal-", dir=ROOT / "target"))
 
-    with ThreadPoolExecutor() as threads, ExitStack() as stack:
-        bucket = stack.enter_context(Seaweed(options.new_directory("seaweed")))
+    with Seaweed(options.new_directory("seaweed")) as bucket:
         archive = results / "archive.toml"
         archive.write_text("\n".join(assignments(bucket.section())))
-
-        def start(seed: str) -> Process:
-            command = [chaos, "rehearse", "--old-binary", old_binary, "--binary", options.binary, "--seed", seed]
-            command += ["--minutes", given.minutes, "--class-path", class_path, "--archive", archive]
-            command += ["--dir", results / f"seed-{seed}"]
-            # Linux shares the CPU by session.
-            return stack.enter_context(Process(command, stdout=PIPE, stderr=STDOUT, text=True, start_new_session=True))
-
-        def follow(seed: str) -> int:
-            for line in runs[seed].stdout or []:
-                print(f"seed {seed}: {line.rstrip()}", flush=True)
-            return runs[seed].wait()
-
-        runs = {seed: start(seed) for seed in given.seeds.split(",")}
-        failed = [seed for seed, code in zip(runs, threads.map(follow, runs), strict=True) if code]
-        assert not failed, f"the seeds {failed} failed; see {results}"
+        seed = given.rehearsal_seed
+        command = [chaos, "rehearse", "--old-binary", old_binary, "--binary", options.binary, "--seed", seed]
+        command += ["--minutes", given.minutes, "--class-path", class_path, "--archive", archive]
+        with Process([*command, "--dir", results / f"seed-{seed}"]) as rehearsal:
+            assert rehearsal.wait() == 0, f"seed {seed} has failed; see {results}"

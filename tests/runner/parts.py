@@ -291,13 +291,17 @@ def real_nodes(options: Options) -> list[Part]:
             upgrades=True,
         ),
         suite(upgrade, "a rolling upgrade under load", name="upgrade", upgrades=True),
-        suite(
-            "rehearsal",
-            "three seeds of the dress rehearsal; an hour with effort 3",
-            *JAVA,
-            MICROMAMBA,
-            arguments=f"-s --minutes={20 * options.effort}",
-            upgrades=True,
+        *(
+            suite(
+                "rehearsal",
+                f"seed {seed} of the dress rehearsal; an hour with effort 3",
+                *JAVA,
+                MICROMAMBA,
+                name=f"rehearsal-{seed}",
+                arguments=f"-s --rehearsal-seed={seed} --minutes={20 * options.effort}",
+                upgrades=True,
+            )
+            for seed in (1, 2, 3)
         ),
         suite("storage", "restarts, rebuilds and scrubs, at a small scale", upgrades=True),
         suite("console", "the console and the HTTP API", debian("chromium"), OPENSSL, CURL, name="console-browser"),

@@ -13,6 +13,8 @@ const HEIGHT: f64 = 220.0;
 const MARGIN_LEFT: f64 = 64.0;
 const MARGIN_BOTTOM: f64 = 24.0;
 const MARGIN_TOP: f64 = 14.0;
+/// The number of fault marks above which they are drawn faintly, so that they do not hide the lines.
+const OPAQUE_MARKS_MAX: usize = 50;
 
 /// Suffixes by which a fault event's text is recognised as the end of a fault rather than its start.
 const RECOVERY_MESSAGE_SUFFIXES: [&str; 6] =
@@ -165,6 +167,7 @@ fn render_chart(lines: &[(&[Option<f64>], &str)], seconds: usize, faults: &[(u64
         let _ = write!(svg, "<text x={:.0} y={:.0} text-anchor={anchor}>{second:.0} s</text>", x(second), HEIGHT - 6.0);
     }
 
+    let opacity = if faults.len() > OPAQUE_MARKS_MAX { 0.25 } else { 1.0 };
     for (at, text) in faults {
         let at = x(micros_to_seconds(*at));
         let stroke = match RECOVERY_MESSAGE_SUFFIXES.iter().any(|end| text.ends_with(end))
@@ -175,7 +178,7 @@ fn render_chart(lines: &[(&[Option<f64>], &str)], seconds: usize, faults: &[(u64
         };
         let _ = write!(
             svg,
-            "<path d='M{at:.1} {MARGIN_TOP}V{:.0}' {stroke}><title>{}</title></path>",
+            "<path d='M{at:.1} {MARGIN_TOP}V{:.0}' opacity={opacity} {stroke}><title>{}</title></path>",
             HEIGHT - MARGIN_BOTTOM,
             escape_html(text)
         );

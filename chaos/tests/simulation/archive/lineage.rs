@@ -66,7 +66,8 @@ async fn third_cluster_takes_over_both_ancestors(mut world: World) -> Result<()>
     world.expect_no_orphans(&[ORDERS]).await
 }
 
-async fn incomplete_restore_is_reported_and_takes_over_nothing(world: World) -> Result<()> {
+/// Stops a cluster that has ten records, and returns its id and an empty cluster that cannot upload records.
+async fn prepare_stalled_restore(world: &World) -> Result<(u64, World)> {
     world.upload_rarely().await;
     world.create(tiered(ORDERS)).await?;
     world.produce(0..10).await?;
@@ -76,6 +77,11 @@ async fn incomplete_restore_is_reported_and_takes_over_nothing(world: World) -> 
 
     let second = world.second().await;
     world.bucket.set_faults(failing("put", RECORDS));
+    Ok((source, second))
+}
+
+async fn incomplete_restore_is_reported_and_takes_over_nothing(world: World) -> Result<()> {
+    let (source, second) = prepare_stalled_restore(&world).await?;
     ensure!(timeout(secs(10), second.restore(source)).await.is_err());
     second.restart(NodeId(1)).await;
     world.bucket.set_faults(StoreFaults::default());
@@ -94,15 +100,7 @@ async fn incomplete_restore_is_reported_and_takes_over_nothing(world: World) -> 
 }
 
 async fn slow_restore_is_not_reported_as_incomplete_after_its_end(world: World) -> Result<()> {
-    world.upload_rarely().await;
-    world.create(tiered(ORDERS)).await?;
-    world.produce(0..10).await?;
-    sleep(2 * TWO_ROUNDS).await;
-    let source = world.cluster_id();
-    world.stop();
-
-    let second = world.second().await;
-    world.bucket.set_faults(failing("put", RECORDS));
+    let (source, second) = prepare_stalled_restore(&world).await?;
     let delay = async {
         let reported = second.wait_for_problem("the restore is incomplete").await;
         world.bucket.set_faults(StoreFaults::default());

@@ -121,12 +121,14 @@ impl Cluster {
             format!("{{ id = {id}, peer = '{peer}', control = '{control}' }}")
         });
         // Small files and short intervals, so that files are recycled and compacted within a minute of light load.
+        // Small caches, so that they are full early, and memory that keeps growing stands out in the report.
         let mut config = format!(
             "cluster = {{ name = '{name}', home_groups = 2, seeds = [{seeds}] }}\n\
              node = {{ id = {node}, data_dir = 'node-{node}', peer_bind = '{peer}', control_bind = '{control}', \
              secrets_dir = {secrets:?} }}\n\
              tls = {{ ca = 'certs/ca.pem', certificate = 'certs/node-{node}.pem', key = 'certs/node-{node}.key' }}\n\
-             log = {{ wal_file_bytes = 4194304, segment_bytes = 262144, free_bytes_min = 67108864 }}\n\
+             log = {{ wal_file_bytes = 4194304, segment_bytes = 262144, free_bytes_min = 67108864, \
+             cache_bytes = 4194304, tail_bytes = 4194304 }}\n\
              retention = {{ check_ms = 5000 }}\n",
             name = self.name,
             seeds = seeds.join(", "),

@@ -180,7 +180,7 @@ impl Rehearsal {
             service,
             class_path: args.class_path.clone(),
             archive: format!(
-                "[archive]\n{bucket}\nobject_bytes = 262144\nobject_age_ms = 20000\n\
+                "[archive]\n{bucket}\nobject_bytes = 262144\nobject_age_ms = 20000\ncache_bytes = 8388608\n\
                  recovery_interval_ms = {RECOVERY_INTERVAL_MS}\n"
             ),
             clusters: [Cluster::new(&dir, Side::East.name(), east), Cluster::new(&dir, Side::West.name(), west)],

@@ -105,7 +105,7 @@ pub(super) struct ElectionDriver {
     campaigns_first: bool,
     election: Option<ElectionState>,
     backoff: ElectionBackoff,
-    /// The term at the previous call of `step`.
+    /// The term at the last call of `step` that knew a leader or planned an election.
     previous_term: Option<u64>,
     /// The term for which this replica has already done the set-up of a new leader.
     leader_term: Option<u64>,
@@ -295,7 +295,10 @@ impl ElectionDriver {
 
         debug_assert!(self.previous_term <= Some(role.term), "the term must not decrease");
         debug_assert!(self.election.is_none() || !role.leading, "a leader does not campaign");
-        self.previous_term = Some(role.term);
+        // A replica that still looks for a leader after its start must remember that another has begun to campaign.
+        if role.leader.is_some() || self.election.is_some() || self.previous_term.is_none() {
+            self.previous_term = Some(role.term);
+        }
         self.previous_liveness = liveness;
         self.restarted_replicas.clear();
         next

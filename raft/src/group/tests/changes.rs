@@ -49,6 +49,41 @@ fn leadership_transfer_needs_only_one_election() {
     });
 }
 
+/// For half a second after its start, a replica looks for a leader instead of campaigning.
+#[test]
+fn leadership_transfer_just_after_a_start_needs_only_one_election() {
+    for (former, after_ms) in (1..=3).flat_map(|node| [400, 440, 480].map(|ms| (node, ms))) {
+        simulate(44, async move {
+            let mut world = World::start(44, 3).await;
+            let leader = world.wait_for_leader().await;
+            world.propose(leader, 0..10);
+            world.wait_all_applied(10).await;
+            world.node(leader).group().transfer(world.node(former).replica).await.unwrap();
+            world.sleep_ms(1_000).await;
+            world.restart_all().await;
+            let transfer_at = Instant::now() + Duration::from_millis(after_ms);
+            let leader = world.wait_for_leader().await;
+            tokio::time::sleep_until(transfer_at).await;
+
+            let term = world.node(leader).owner.role().term;
+            let target = leader % 3 + 1;
+            let delay_votes = async {
+                while world.node(target).owner.role().term == term {
+                    world.sleep_ms(1).await;
+                }
+                (1..=3).for_each(|voter| world.hub.block(NodeId(voter), NodeId(target)));
+                world.sleep_ms(150).await;
+                world.hub.heal();
+            };
+            let (result, ()) =
+                tokio::join!(world.node(leader).group().transfer(world.node(target).replica), delay_votes);
+            world.sleep_ms(2_000).await;
+            let role = world.node(target).owner.role();
+            assert_eq!((role.leading, role.term), (true, term + 1), "after {after_ms} ms: {result:?}");
+        });
+    }
+}
+
 #[test]
 fn replica_that_lost_its_disk_can_be_replaced_by_a_new_voter() {
     simulate(41, async {

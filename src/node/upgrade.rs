@@ -36,11 +36,14 @@ pub(crate) async fn load_baseline(directory: &Directory) -> Result<u32, NodeErro
     let level = match directory.metadata(BASELINE_KEY).and_then(|note| decode::<u32>(&note).ok()) {
         Some(level) => level.min(FEATURE_LEVEL),
         // Release 0.1.3.
-        None if directory.metadata("scrub").is_some() || directory.version() >= 3 => 4,
+        None if directory.metadata("scrub").is_some() => 4,
         // Release 0.1.2.
         None if directory.metadata(ADDRESS_BOOK_KEY).is_some() => 3,
         None => 0,
     };
+    // The controller's checkpoint may be older than the raise of the level, and stays so without a quorum.
+    let reached = (0..).zip(DIRECTORY_VERSIONS).find(|(_, version)| *version == directory.version());
+    let level = level.max(reached.map_or(0, |(level, _)| level));
     store_baseline(directory, level).await.map(|()| level)
 }
 

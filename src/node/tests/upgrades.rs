@@ -58,6 +58,19 @@ async fn upgrade_is_finalized_on_request_once_all_nodes_run() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_restarts_without_a_quorum_knows_that_the_upgrade_was_finalized() {
+    run_local(async {
+        let mut world = upgraded_cluster().await;
+        admin_of(world.node(0)).await.finalize_upgrade().await.unwrap();
+        tokio::time::sleep(secs(1)).await;
+        (0..3).for_each(|n| world.crash(n));
+        world.start(2).await;
+        assert_eq!(world.node(2).controller().finalized_level(), FEATURE_LEVEL);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn finalizing_stores_the_roles_that_names_implied() {
     run_local(async {
         let world = upgraded_cluster().await;

@@ -24,7 +24,7 @@ use crate::{
     security::auth::{Audit, Caller, GatewayProtocol, Resource, Rights, Security},
 };
 use highwater_protocol::{
-    api::{Code, ErrorCode, Refused},
+    api::{Code, ErrorCode, NodeState, Refused},
     types::{
         GroupName, TopicId, kafka_group,
         security::{CLUSTER_NAME, Host, Operation, Principal, ResourceType, SecurityMode},
@@ -315,10 +315,15 @@ impl Broker {
     }
 
     /// Fails if the node has not caught up with the controller since its start. The exception is a node that has
-    /// never seen security state and knows no controller leader: a cluster without security outlasts its controller.
+    /// never seen security state and reaches no controller leader: a cluster without security outlasts its controller.
     fn check_caught_up(&self, metadata: &Metadata) -> Result<(), Refused> {
+        // A restarted follower remembers its last leader.
+        let is_gone = |leader| {
+            self.node_fault() == Some(NodeState::Isolated)
+                || self.controller.replica_health().has_session_expired(leader)
+        };
         if self.controller.has_caught_up(metadata)
-            || (!self.controller.has_seen_security(metadata) && self.controller.leader().is_none())
+            || (!self.controller.has_seen_security(metadata) && self.controller.leader().is_none_or(is_gone))
         {
             return Ok(());
         }
@@ -342,5 +347,7 @@ impl Broker {
 }
 
 fn not_caught_up_error() -> Refused {
-    Refused::new(Code::NotReady, "this node has not caught up with the cluster's metadata since its start: try again")
+    let message = "this node has not caught up with the cluster's metadata since its start; if most nodes are lost, use a \
+                   superuser listener";
+    Refused::new(Code::NotReady, message)
 }

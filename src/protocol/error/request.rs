@@ -129,7 +129,7 @@ pub fn advice_for_code(code: ErrorCode) -> &'static str {
         ErrorCode::DUPLICATE_ID => {
             "if this repeats a whole transaction, it is stored already; otherwise send its new records again"
         }
-        ErrorCode::NOT_READY => "retry shortly: a leader election has just finished",
+        ErrorCode::NOT_READY => "retry shortly; if it persists, check highwater cluster status",
         ErrorCode::TRANSACTION_ENDING => "retry; if it persists, check the partitions (highwater transaction describe)",
         ErrorCode::TRANSACTION_ABORTED => "run the transaction again, with a longer timeout if it needs one",
         ErrorCode::UNKNOWN_TRANSACTIONAL_ID => "initialize the producer again",

@@ -231,6 +231,19 @@ fn restarted_node_of_a_cluster_without_security_needs_no_controller_to_admit_cli
 }
 
 #[test]
+fn any_survivor_of_a_cluster_without_security_admits_clients_after_a_restart() {
+    for survivor in [1, 2, 3].map(NodeId) {
+        on_cluster(3, async move |fixture| {
+            sleep(10 * SECOND).await;
+            fixture.0.nodes().for_each(|node| fixture.0.kill(node));
+            fixture.0.start(survivor).await;
+            sleep(10 * SECOND).await;
+            assert_eq!(fixture.broker(survivor, anonymous()).check(Operation::Alter, Resource::Cluster), Ok(()));
+        });
+    }
+}
+
+#[test]
 fn node_that_was_cut_off_does_not_submit_the_request_of_an_administrator_that_was_revoked_meanwhile() {
     on_cluster(3, async |fixture| {
         let node = NodeId(3);

@@ -51,7 +51,7 @@ pub use cache::BlockCache;
 pub use comparison::SurvivingState;
 pub use format::{fuzz, intact_blocks};
 
-use futures_util::future::{join, join3, join5};
+use futures_util::future::{join, join4, join5};
 use highwater_broker::{
     Broker,
     consumer_group::Groups,
@@ -131,7 +131,8 @@ impl Service {
             let saves = Box::pin(recovery::save_periodically(self, cluster, &saved, &seen));
             join(saves, Box::pin(sweeper::run(self, cluster, &saved, &seen))).await;
         };
-        join3(registration::run(self, cluster), uploader::run(self), after_registration).await;
+        let fork_report = Box::pin(comparison::fork_report::run(self, cluster, &seen));
+        join4(registration::run(self, cluster), uploader::run(self), after_registration, fork_report).await;
     }
 
     /// Returns the partitions that this node leads and that use the bucket, each with its term.

@@ -25,7 +25,12 @@ pub(crate) struct Ancestry {
     pub(crate) is_incomplete: bool,
 }
 
-async fn markers<const N: usize>(bucket: &Bucket, folder: Folder, cluster: u64) -> Result<Vec<[u64; N]>, BucketError> {
+/// Returns the numbers in the names of a folder's markers.
+pub(crate) async fn markers<const N: usize>(
+    bucket: &Bucket,
+    folder: Folder,
+    cluster: u64,
+) -> Result<Vec<[u64; N]>, BucketError> {
     Ok(bucket.list(&folder.of(cluster)).await?.iter().filter_map(|marker| names::parse_numbers(&marker.name)).collect())
 }
 

@@ -90,8 +90,8 @@ pub(crate) async fn run(service: &Service, cluster: u64) {
         let problem = (is_overdue && is_listed).then(|| {
             let outcome = if bucket.is_registered() { "they archive nothing" } else { "this node archives nothing" };
             format!(
-                "the bucket has no readable marker of these nodes: {}; {outcome} until all have the same [archive] \
-                 section and keys, and a directory is shared",
+                "the bucket has no readable marker of these nodes: {}; {outcome} until they run with the same \
+                 [archive] section and keys, and a directory is shared",
                 missing.join(", ")
             )
         });
@@ -173,8 +173,13 @@ fn has_closed_replicas(service: &Service) -> bool {
     })
 }
 
+/// Markers from before a fork count too, since a repair may have left only a minority of the nodes.
 async fn read_markers(service: &Service, cluster: u64, registered: &mut BTreeSet<NodeId>) -> Result<(), BucketError> {
-    for marker in service.bucket().list(&Folder::Nodes.of(cluster)).await? {
+    let (metadata, mut markers) = (service.metadata(), Vec::new());
+    for id in metadata.archive_ids().skip_while(|id| *id != cluster) {
+        markers.extend(service.bucket().list(&Folder::Nodes.of(id)).await?);
+    }
+    for marker in markers {
         let node = names::parse_numbers(&marker.name).and_then(|[node]| u32::try_from(node).ok()).map(NodeId);
         let Some(node) = node.filter(|node| !registered.contains(node)) else { continue };
         if if_readable(service.bucket().get_value::<String>(&marker).await)?.is_some() {

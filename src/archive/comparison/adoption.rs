@@ -243,13 +243,11 @@ pub(super) async fn adopt_after_fork(service: &Service, handle: &Handle, since: 
             let offsets = from..plan.tail.offsets.end;
             if handle.change_archive(&gap.prepare(plan, &metadata).await?).await? {
                 tracing::warn!(partition = %handle.name(), ?offsets, "took back records from the bucket");
-                return Ok(());
             }
         }
         Err(AdoptionError::Bucket(error)) if error.is_transient() => return Err(error.into()),
         _ => {}
     }
-    tracing::error!(partition = %handle.name(), end = gap.saved.end(), "the bucket keeps records that this partition lacks");
     Ok(())
 }
 

@@ -7,6 +7,7 @@
 
 mod adoption;
 mod cluster;
+pub(crate) mod fork_report;
 mod lost_entries;
 
 pub use adoption::SurvivingState;
@@ -38,6 +39,7 @@ pub(crate) async fn admit(service: &Service, handle: &Handle, term: u64, since: 
         service.metadata().cluster_id != Some(cluster) && !catalog.newest.contains_key(&Key::Tail(partition));
     if is_forked {
         Box::pin(adoption::adopt_after_fork(service, handle, since)).await?;
+        Box::pin(fork_report::mark_if_diverged(service, cluster, handle, since)).await?;
     }
 
     // A listing does not show the damage that earlier leaders have found within objects.

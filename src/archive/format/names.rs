@@ -16,6 +16,8 @@ pub(crate) enum Folder {
     Ancestors,
     /// The report of the restore from each other cluster.
     Restored,
+    /// A marker from each partition that lacks records of a former id after a fork.
+    Diverged,
     /// A marker for each cluster whose objects this one has taken over.
     Owned,
     /// A marker from the cluster that has taken over this one's objects.
@@ -31,6 +33,7 @@ impl Folder {
             Self::Nodes => "nodes",
             Self::Ancestors => "ancestors",
             Self::Restored => "restored",
+            Self::Diverged => "diverged",
             Self::Owned => "owned",
             Self::Successor => "successor",
         };

@@ -11,7 +11,7 @@ mod partition;
 
 use crate::{
     BucketError, COMMAND_TIMEOUT, Service,
-    comparison::{SeenTopics, is_kept, is_superseded, lost_topics},
+    comparison::{SeenTopics, is_kept, is_superseded},
     damage::Blocks,
     deletion::{self, Contents, Facts, Verdict},
     format::{
@@ -21,9 +21,9 @@ use crate::{
     health::Reporter,
     inventory::{self, clusters_of},
     leader_term,
-    lineage::{continuations, owned_by, taken_over},
+    lineage::{owned_by, taken_over},
     lists,
-    recovery::{self, SavedRevisions},
+    recovery::SavedRevisions,
 };
 use descendants::Descendants;
 use futures_util::{StreamExt as _, stream};
@@ -86,7 +86,6 @@ pub(crate) async fn run(service: &Service, cluster: u64, saved: &SavedRevisions,
     let mut sweep_at = clock::now() + interval / 2;
     let round = async || {
         seen.add(&service.metadata());
-        bucket.findings().set(Reporter::Fork, sweeper.unresolved_fork().await?);
         if clock::now() >= sweep_at {
             let problem = sweeper.sweep(delay).await?;
             // After a failure, the next attempt reads only the manifests that are left.
@@ -100,28 +99,6 @@ pub(crate) async fn run(service: &Service, cluster: u64, saved: &SavedRevisions,
 }
 
 impl Sweeper<'_> {
-    /// Returns a problem while one of the cluster's former ids is not taken over.
-    async fn unresolved_fork(&self) -> Result<Option<String>, BucketError> {
-        let metadata = self.service.metadata();
-        if metadata.cluster_id == Some(self.cluster) || !self.service.leads_controller() {
-            return Ok(None);
-        }
-        let (owned, _) = owned_by(self.service.bucket(), self.cluster).await?;
-        let Some(old) = metadata.archive_ids().skip(1).find(|id| !owned.contains(id)) else { return Ok(None) };
-        let others = continuations(self.service, old).await?;
-        let others = Vec::from_iter(others.iter().map(|id| format!(", and likewise from {id}"))).concat();
-        let catalog = self.service.bucket().catalog(old, clock::now()).await?;
-        // The fork must be reported even if its topics cannot be read.
-        let lost = lost_topics(&metadata, &catalog, self.seen).unwrap_or_default();
-        let lost = recovery::list(lost).map_or_else(String::new, |names| format!(", including partitions of {names},"));
-        Ok(Some(format!(
-            "the bucket had a later state of this cluster, which now continues under the id {:016x}, and deletes nothing \
-             below {old:016x}; copy what it lacks{lost} with `highwater archive restore {old:016x} --topic TOPIC --as \
-             NAME`{others}; then run `highwater archive take-over {old:016x} --discard-newer`",
-            self.cluster
-        )))
-    }
-
     /// Returns a problem, if there are objects that only an operator can decide on.
     async fn sweep(&mut self, delay: Duration) -> Result<Option<String>, BucketError> {
         let (service, bucket) = (self.service, self.service.bucket());

@@ -10,6 +10,8 @@ tests! {
     1: older_disks_take_back_a_later_round_of_compaction,
     1: older_disks_with_new_records_keep_both_histories_until_one_is_discarded,
     1: topic_that_older_disks_lack_is_kept_and_can_be_restored,
+    3: fork_stays_reported_when_the_controller_moves,
+    3: only_survivor_archives_after_a_repair_that_forks,
     1: topic_deleted_just_before_a_crash_causes_no_fork,
     1: older_disks_with_a_shorter_retention_delete_no_object,
     1: deleted_topic_keeps_its_objects_for_its_grace_period,
@@ -36,6 +38,10 @@ async fn lose_replica(world: &World) -> Result<highwater::client::RepairPlan> {
     world.cluster.start(node).await;
     sleep(secs(10)).await;
     Ok(world.client.admin().plan_repair().await?)
+}
+
+fn controller_leader(world: &World) -> Result<NodeId> {
+    world.cluster.node(NodeId(1)).and_then(|node| node.controller().leader()).context("the controller has no leader")
 }
 
 /// Damages the first copy of these records in the WAL of a single node.
@@ -127,6 +133,9 @@ async fn older_disks_take_back_the_records_that_they_lack(mut world: World) -> R
     world.wait_for_problem("--discard-newer").await?;
     sleep(TWO_ROUNDS).await;
     world.produce(4..6).await?;
+    sleep(TWO_SWEEPS).await;
+    let problems = world.problems().await;
+    ensure!(!problems.concat().contains("orders"), "{problems:?}");
     world.expect(0..6).await
 }
 
@@ -159,6 +168,8 @@ async fn older_disks_with_new_records_keep_both_histories_until_one_is_discarded
     world.wait_for_problem(&format!("take-over {old:016x} --discard-newer")).await?;
     sleep(2 * TWO_SWEEPS).await;
     world.expect([0, 1, 12, 13]).await?;
+    world.restart(NodeId(1)).await;
+    world.wait_for_problem("including records of orders").await?;
     let admin = world.client.admin();
     ensure!(admin.take_over_archive(old).await.is_err());
     admin.restore_archived_topic(old, &ORDERS, &COPY, |_| ()).await?;
@@ -178,9 +189,51 @@ async fn topic_that_older_disks_lack_is_kept_and_can_be_restored(mut world: Worl
     world.return_to(&disks).await;
     world.wait_for_problem("--discard-newer").await?;
     sleep(2 * TWO_SWEEPS).await;
-    world.wait_for_problem("including partitions of orders").await?;
+    world.wait_for_problem("including records of orders").await?;
     world.client.admin().restore_archived_topic(old, &ORDERS, &ORDERS, |_| ()).await?;
     world.expect(0..40).await
+}
+
+async fn fork_stays_reported_when_the_controller_moves(mut world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    let disks = world.snapshot();
+    world.produce(2..4).await?;
+    sleep(TWO_SWEEPS).await;
+    for node in world.cluster.nodes() {
+        world.cluster.configure(node, |config| {
+            (config.archive.recovery_interval_ms, config.archive.delete_delay_ms) = (60_000, 3_600_000);
+        });
+    }
+    world.return_to(&disks).await;
+    world.wait_for_problem("--discard-newer").await?;
+
+    for _ in 0..3 {
+        world.restart(controller_leader(&world)?).await;
+        sleep(secs(10)).await;
+        let problems = world.problems().await;
+        ensure!(problems.concat().contains("--discard-newer"), "{problems:?}");
+    }
+    Ok(())
+}
+
+async fn only_survivor_archives_after_a_repair_that_forks(world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    let survivor = controller_leader(&world)?;
+    world.cluster.kill(survivor);
+    sleep(secs(5)).await;
+    world.create(tiered(COPY).replication_factor(2)).await?;
+    sleep(TWO_SWEEPS).await;
+    world.stop();
+    world.cluster.start(survivor).await;
+    sleep(secs(10)).await;
+
+    repair(&world).await?;
+    world.wait_for_problem("including records of copy").await?;
+    let produced_ms = world.cluster.now_ms();
+    world.produce(2..4).await?;
+    world.wait_until_evicted(&ORDERS).await?;
+    ensure!(world.restorable_ms().await > produced_ms);
+    Ok(())
 }
 
 async fn topic_deleted_just_before_a_crash_causes_no_fork(world: World) -> Result<()> {

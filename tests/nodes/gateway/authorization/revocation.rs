@@ -232,12 +232,14 @@ fn restarted_node_of_a_cluster_without_security_needs_no_controller_to_admit_cli
 
 #[test]
 fn any_survivor_of_a_cluster_without_security_admits_clients_after_a_restart() {
-    for survivor in [1, 2, 3].map(NodeId) {
+    // Without a checkpoint of the controller, a node does not know the others, and so cannot tell that it is isolated.
+    let cases = [(10, 25), (120, 5)].into_iter().flat_map(|times| [1, 2, 3].map(|node| (NodeId(node), times)));
+    for (survivor, (uptime, wait)) in cases {
         on_cluster(3, async move |fixture| {
-            sleep(10 * SECOND).await;
+            sleep(uptime * SECOND).await;
             fixture.0.nodes().for_each(|node| fixture.0.kill(node));
             fixture.0.start(survivor).await;
-            sleep(10 * SECOND).await;
+            sleep(wait * SECOND).await;
             assert_eq!(fixture.broker(survivor, anonymous()).check(Operation::Alter, Resource::Cluster), Ok(()));
         });
     }

@@ -1,7 +1,7 @@
 # Build from the repository's root:
 #
 #   docker build -f config/Dockerfile -t highwater .
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN cargo build --release --locked --bin highwater

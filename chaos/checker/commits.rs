@@ -163,7 +163,7 @@ impl OffsetBounds {
     fn complete_reset(&mut self, process: u32, at: u64, offset: u64) {
         self.remove_pending_reset(process);
         (self.lower_bounds, self.reset_at) = (LowerBounds::default(), at);
-        self.exact = Some(offset).filter(|_| self.lowest_pending_reset_offset().is_none());
+        self.exact = self.lowest_pending_reset_offset().is_none().then_some(offset);
         // Dated a microsecond earlier, so that the bound also holds for a request made in the same microsecond.
         self.lower_bounds.record(at.saturating_sub(1), offset);
     }

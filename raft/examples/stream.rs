@@ -43,7 +43,7 @@ fn measure(cipher_suite: CipherSuite) -> Fallible {
 
     let mut roots = RootCertStore::empty();
     roots.add(identity.cert.der().clone())?;
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = highwater_quic::crypto_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != cipher_suite);
     let tls = rustls::ClientConfig::builder_with_provider(provider.into()).with_safe_default_protocol_versions()?;
     let tls = tls.with_root_certificates(roots).with_no_client_auth();

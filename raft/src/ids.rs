@@ -20,25 +20,30 @@ macro_rules! id {
 
 id!(
     /// A node's id, set in its config. All nodes, seed nodes included, are numbered from 1 and below 2^16.
-    NodeId(u32), "{}"
+    NodeId(u32),
+    "{}"
 );
 id!(
     /// A Raft group's id: 0 is the controller, 1–16 are the coordinators of consumer groups, 1,024 and above are
     /// partitions.
-    GroupId(u64), "{}"
+    GroupId(u64),
+    "{}"
 );
 id!(
     /// A replica's id within its Raft group (openraft's `NodeId`). The controller assigns it; a recreated replica gets
     /// a new id.
-    ReplicaId(u64), "{}"
+    ReplicaId(u64),
+    "{}"
 );
 id!(
     /// A data directory's id, drawn at random at the first start and stored. If a node's id changes, all replicas that
     /// it had are lost.
-    DirectoryId(u64), "{:016x}"
+    DirectoryId(u64),
+    "{:016x}"
 );
 id!(
     /// The id of one run of a node's process, drawn at random at each start. A new id tells peers that the previous
     /// process is dead.
-    BootId(u64), "{:016x}"
+    BootId(u64),
+    "{:016x}"
 );

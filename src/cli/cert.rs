@@ -279,7 +279,7 @@ mod tests {
         assert_error(node("a", "b"), "certs/ca.pem", "`highwater cert` creates it");
         assert_error(ca("A"), "\"A\"", "1 to 40 characters from a-z");
 
-        run(OutputFormat::Json, ca("a")).unwrap();
+        assert_eq!(run(OutputFormat::Json, ca("a")).unwrap(), ExitCode::SUCCESS);
         assert_error(ca("a"), "certs/ca.pem already exists", "use the existing CA");
         assert_error(node("b", "b"), "for cluster \"b\"", "pass the name from [cluster]");
         assert_error(node("a", "b c"), "\"b c\"", "specify a host name");

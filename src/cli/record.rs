@@ -18,7 +18,7 @@ const DELIVERY_FIELDS: [&str; 5] = ["topic", "partition", "offset", "attempt", "
 pub(super) struct Separator(pub(super) Bytes);
 
 impl FromStr for Separator {
-    type Err = std::convert::Infallible;
+    type Err = !;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let escapes = [("\\t", "\t"), ("\\n", "\n"), ("\\r", "\r"), ("\\0", "\0"), ("\\\\", "\\")];

@@ -56,8 +56,8 @@ fn parse_ip(digits: &str) -> Option<IpAddr> {
         return Some(Ipv4Addr::from(word(0)?).into());
     }
     let mut bytes = [0; 16];
-    for (at, part) in bytes.chunks_exact_mut(4).enumerate() {
-        part.copy_from_slice(&word(at * 8)?);
+    for (at, part) in bytes.as_chunks_mut::<4>().0.iter_mut().enumerate() {
+        *part = word(at * 8)?;
     }
     Some(Ipv6Addr::from(bytes).into())
 }

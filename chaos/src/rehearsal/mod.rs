@@ -37,7 +37,6 @@ use ports::Ports;
 use std::{
     cell::{Cell, RefCell},
     collections::BTreeMap,
-    convert::Infallible,
     fs,
     path::PathBuf,
     rc::Rc,
@@ -240,7 +239,7 @@ impl Rehearsal {
     }
 
     /// Samples the nodes' memory until one of them exits on its own.
-    async fn watch_nodes(&self) -> anyhow::Result<Infallible> {
+    async fn watch_nodes(&self) -> anyhow::Result<!> {
         loop {
             self.all_clusters().try_for_each(Cluster::ensure_running)?;
             for cluster in &self.clusters {

@@ -1,10 +1,11 @@
-//! How clients and nodes alike use QUIC: congestion control, pings, and the settings that depend on the network path.
+//! How clients and nodes alike use QUIC: cryptography, congestion control, pings, and the settings that depend on the
+//! network path.
 
 mod congestion;
 pub mod ping;
 
 use crate::congestion::Settings;
-use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
+use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt, rustls::crypto::CryptoProvider};
 use std::{sync::Arc, time::Duration};
 
 /// The largest packet, in bytes. Segmentation offload sends ten packets as one datagram, so larger ones would be lost.
@@ -26,6 +27,12 @@ const ACK_DELAY_MAX: Duration = Duration::from_millis(5);
 /// slight reordering for heavy loss, and unlike TCP, quinn neither adapts them nor undoes its reaction.
 const LOSS_PACKETS: u32 = 32;
 const LOSS_ROUND_TRIPS: f32 = 1.5;
+
+/// Returns the cryptography of all TLS connections, also those over TCP. It has no post-quantum key exchange.
+#[expect(deprecated, reason = "the provider that rustls prefers would add a second, much larger C library")]
+pub fn crypto_provider() -> CryptoProvider {
+    quinn::rustls::crypto::ring::default_provider()
+}
 
 /// Returns the shell command that lets sockets on this operating system have buffers of `bytes`.
 pub fn socket_buffer_command(bytes: usize) -> String {

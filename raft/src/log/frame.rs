@@ -217,8 +217,8 @@ pub(super) fn parse(seed: CrcSeed, bytes: &[u8]) -> ParsedHeader {
         return ParsedHeader::UnsupportedVersion(version);
     }
 
-    let descriptors: Vec<RecordDescriptor> =
-        bytes[FRAME_HEADER_LEN..checksummed_len].chunks_exact(DESCRIPTOR_LEN).map(decode_descriptor).collect();
+    let (directory, _) = bytes[FRAME_HEADER_LEN..checksummed_len].as_chunks::<DESCRIPTOR_LEN>();
+    let descriptors = Vec::from_iter(directory.iter().map(|descriptor| decode_descriptor(descriptor)));
     let sum = descriptors.iter().try_fold(0u64, |sum, i| sum.checked_add(i.len));
     if sum != Some(body_len) || body_len >= HEADER_FIELD_UPPER_BOUND || sync_seq >= HEADER_FIELD_UPPER_BOUND {
         return ParsedHeader::Invalid;

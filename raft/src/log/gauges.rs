@@ -145,7 +145,7 @@ impl Gauges {
         // The time for which the disk hung is no delay of the recycler.
         if Duration::from_micros(duration_us) >= BACKGROUND_WRITE_AGE_MAX {
             let restart = |since_us| (since_us > 0).then(|| self.elapsed_us() + 1);
-            let _ = self.recycler_busy_since_us.fetch_update(Relaxed, Relaxed, restart);
+            let _ = self.recycler_busy_since_us.try_update(Relaxed, Relaxed, restart);
         }
         if let Some(observer) = self.flush_observer.get() {
             observer(Duration::from_micros(duration_us));

@@ -115,7 +115,7 @@ impl SparseIndex {
     /// Adds the valid points of an index file that continue this index without a gap, for entries below `end`.
     pub(super) fn extend_from_file(&mut self, owner: ReplicaKey, bytes: &[u8], end: u64) {
         let kept = self.points.len();
-        for stored in bytes.chunks_exact(STORED_POINT_LEN) {
+        for stored in bytes.as_chunks::<STORED_POINT_LEN>().0 {
             let (mut reader, mut crc) = stored.split_at(STORED_POINT_LEN - 4);
             if crc.get_u32_le() != crc32c::crc32c_append(owner.crc_seed(), reader) {
                 continue;

@@ -175,7 +175,7 @@ impl ReplicaFiles<'_> {
         let Some(moved) = &replayed.hard_state.moved else { return Ok(Segment::starting_after(None, 0)) };
         let first = moved.segment_first;
         if moved.segment_len == 0 {
-            return Ok(Segment::starting_after(Some(moved.upto).filter(|_| first > 0), moved.segment_offset));
+            return Ok(Segment::starting_after((first > 0).then_some(moved.upto), moved.segment_offset));
         }
 
         let named = self.names.range(format!("{first:016x}")..).find_map(|name| Segment::parse(name));

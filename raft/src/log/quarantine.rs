@@ -5,7 +5,7 @@
 
 use super::{Directory, Group, replay::Replay};
 use crate::GroupId;
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use std::{collections::BTreeSet, io};
 
 /// Metadata key of the group, the replica and the last term of each quarantined replica.
@@ -15,8 +15,8 @@ impl Replay {
     /// Marks the replicas that this or an earlier start has put in doubt.
     pub(super) fn quarantine(&mut self) {
         let stored = self.metadata.remove(QUARANTINE_KEY).unwrap_or_default();
-        let earlier: BTreeSet<_> =
-            stored.chunks_exact(24).map(|mut row| [row.get_u64(), row.get_u64(), row.get_u64()]).collect();
+        let (numbers, _) = stored.as_chunks();
+        let earlier: BTreeSet<_> = numbers.as_chunks::<3>().0.iter().map(|row| row.map(u64::from_be_bytes)).collect();
         let is_damaged = self.directory_fault.is_some();
 
         let mut rows = Vec::new();

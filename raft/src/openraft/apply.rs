@@ -323,7 +323,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
     {
         // The entries carry no payload: they only give the committed range and the responders that wait for it.
         let mut range: Option<(u64, u64)> = None;
-        let mut responders = SmallVec::<[_; 2]>::new();
+        let mut responders = SmallVec::<_, 2>::new();
         while let Some((entry, responder)) = entries.try_next().await? {
             let index = entry.log_id.index;
             range = Some((range.map_or(index, |(from, _)| from), index + 1));

@@ -358,7 +358,7 @@ fn encode_append(mut header: BytesMut, append: &AppendEntriesRequest<TypeConfig>
     header.put_u32_le(len_as_u32(append.entries.len()));
     header.reserve(append.entries.len() * 13);
 
-    let mut contents = SmallVec::<[Payload; 4]>::with_capacity(append.entries.len());
+    let mut contents = SmallVec::<Payload, 4>::with_capacity(append.entries.len());
     for entry in &append.entries {
         let (kind, payload) = encode_content(&entry.payload);
         header.put_u64_le(entry.log_id.leader_id.term.number());
@@ -382,7 +382,7 @@ fn take_append(body: &mut Bytes) -> Result<AppendEntriesRequest<TypeConfig>, Dec
     }
 
     let first_index = prev_log_id.as_ref().map_or(0, |prev| prev.index + 1);
-    let mut headers = SmallVec::<[_; 4]>::with_capacity(count);
+    let mut headers = SmallVec::<_, 4>::with_capacity(count);
     for _ in 0..count {
         headers.push((take_term(body)?, body.try_get_u8()?, body.try_get_u32_le()? as usize));
     }

@@ -45,7 +45,6 @@ use highwater_util::Bug;
 use openraft_rt::{WatchReceiver as _, WatchSender as _};
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -185,7 +184,7 @@ impl ElectionDriver {
     }
 
     /// Drives an instance. Cancel safe while `Instance::is_driver_idle` is set.
-    pub(super) async fn run(&mut self, instance: &Instance) -> Infallible {
+    pub(super) async fn run(&mut self, instance: &Instance) -> ! {
         let mut roles = instance.role.subscribe();
         let mut last_activity = instance.last_activity.subscribe();
 

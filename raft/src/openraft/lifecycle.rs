@@ -87,7 +87,7 @@ async fn run_until_unloaded(driver: &mut ElectionDriver, loaded: Loaded) -> Resu
     let Loaded { instance, applier } = loaded;
     let (_transition, followers) = tokio::select! {
         biased;
-        never = driver.run(&instance) => match never {},
+        never = driver.run(&instance) => never,
         detached = idleness::detach_when_idle(&instance) => detached,
     };
     driver.suspend();

@@ -295,7 +295,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         let shared = &self.0;
-        let mut append_events = SmallVec::<[Event; 2]>::new();
+        let mut append_events = SmallVec::<Event, 2>::new();
         let mut batch = Vec::new();
         let mut proposal_bytes = 0;
         // The first entry of a resumed term may be one that the log has already.

@@ -74,7 +74,7 @@ struct Waiters {
 struct WakerList {
     last_key: u64,
     /// Wakers in order of registration.
-    wakers: SmallVec<[(u64, Waker); 4]>,
+    wakers: SmallVec<(u64, Waker), 4>,
 }
 
 impl Watches for Watch {

@@ -55,7 +55,7 @@ impl Http {
         };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates);
-        let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let tls = ClientConfig::builder_with_provider(Arc::new(highwater_quic::crypto_provider()));
         let tls = tls.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
 
         let mut tcp = connect::HttpConnector::new();

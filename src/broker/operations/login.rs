@@ -9,7 +9,7 @@ use highwater_protocol::{
     api::{Code, Refused},
     types::security::SecurityMode,
 };
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 /// Longest wait for the credentials that another node has accepted.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,7 +92,7 @@ impl Broker {
     }
 
     /// Keeps logging such credentials of an open connection, which may be older than the mode `audit`. Never returns.
-    pub async fn keep_logging_ignored_login(&self, mechanism: &str) -> Infallible {
+    pub async fn keep_logging_ignored_login(&self, mechanism: &str) -> ! {
         let mut changes = self.controller.watch_security_version();
         loop {
             self.log_ignored_login(self.caller(), mechanism);

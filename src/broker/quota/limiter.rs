@@ -100,7 +100,7 @@ impl Limiter {
 
     fn update(&self, change: impl Fn(Bucket, u64) -> Bucket) {
         let now = self.now();
-        let _ = self.full_at.fetch_update(Relaxed, Relaxed, |full_at| Some(change(Bucket { full_at }, now).full_at));
+        let _ = self.full_at.try_update(Relaxed, Relaxed, |full_at| Some(change(Bucket { full_at }, now).full_at));
     }
 }
 
@@ -113,7 +113,7 @@ impl Backlog {
     /// Adds `amount` to a limiter's backlog, unless that already takes more than a second to admit.
     pub(super) fn reserve(limiter: &Arc<Limiter>, amount: u64) -> Option<Self> {
         let add = |backlog: u64| (backlog <= limiter.rate().get()).then(|| backlog + amount);
-        limiter.backlog.fetch_update(Relaxed, Relaxed, add).ok()?;
+        limiter.backlog.try_update(Relaxed, Relaxed, add).ok()?;
         Some(Self(Some((limiter.clone(), amount))))
     }
 }

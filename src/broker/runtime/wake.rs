@@ -58,7 +58,7 @@ impl Wake {
             RUNNING => Some(REARMED),
             _ => None,
         };
-        if self.0.state.fetch_update(Ordering::AcqRel, Ordering::Acquire, next) == Ok(IDLE) {
+        if self.0.state.try_update(Ordering::AcqRel, Ordering::Acquire, next) == Ok(IDLE) {
             self.0.send_turn_message();
         }
     }

@@ -14,7 +14,7 @@ use crate::{output, time};
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use highwater_client::{Failure, Job, WorkError};
-use std::{convert::Infallible, ffi::OsString, io, path::Path, process::ExitStatus, time::Duration};
+use std::{ffi::OsString, io, path::Path, process::ExitStatus, time::Duration};
 use tokio::sync::watch;
 
 /// Exit code by which a command reports that its record can never succeed (`EX_DATAERR` of sysexits.h).
@@ -121,12 +121,12 @@ impl JobRunner<'_> {
 
         let forward_output = async {
             output.forward().await;
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         let ending = tokio::select! {
             biased;
             ending = self.supervise(job, &mut process, is_output_lost.subscribe()) => ending,
-            never = forward_output => match never {},
+            never = forward_output => never,
         };
 
         let stop_waiting = async {

@@ -47,7 +47,7 @@ pub(super) fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     ExitCode::from(LAUNCH_FAILED_STATUS)
 }
 
-fn execute(mut args: impl Iterator<Item = OsString>) -> io::Result<std::convert::Infallible> {
+fn execute(mut args: impl Iterator<Item = OsString>) -> io::Result<!> {
     let worker: Option<u32> = args.next().and_then(|pid| pid.to_str()?.parse().ok());
     let program = args.next().ok_or(Errno::INVAL)?;
 

@@ -311,7 +311,7 @@ impl Producer {
         let partition = first.required_partition(&topic)?;
         let partition = partition.unwrap_or_else(|| state.choose_sticky_partition(&topic, first.estimated_size()));
         let buffer = state.partition_buffer(&topic, partition)?;
-        let records: SmallVec<[_; 1]> = records.iter().map(|record| state.borrow_record(record)).collect();
+        let records: SmallVec<_, 1> = records.iter().map(|record| state.borrow_record(record)).collect();
 
         let (receipt, should_wake) = {
             let mut window = buffer.window.lock();

@@ -171,7 +171,7 @@ async fn client_does_not_cancel_connection_attempt_when_metadata_of_another_part
         let client_cluster = client.inner.cluster.clone();
         client_cluster.connection(NodeId(2)).await.unwrap().abort("closed by the test to force a new dial");
         tokio::spawn(async move {
-            for epoch in 100.. {
+            for epoch in 100..1_000_000 {
                 let hint =
                     Refused { leader: Some(NodeId(1)), leader_epoch: epoch + 1, ..Refused::new(Code::NotLeader, "") };
                 client_cluster.handle_rejection(other, Route { node: NodeId(1), epoch }, &hint);

@@ -9,7 +9,7 @@ use highwater_protocol::{
     types::GroupName,
     wire::{Frame, FrameReceiver},
 };
-use std::{convert::Infallible, future::pending, time::Duration};
+use std::{future::pending, time::Duration};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep_until},
@@ -34,26 +34,21 @@ pub(super) async fn acquire(
         }
     };
     let renewing = async {
-        let Ok(acquired) = announced.await else { return pending().await };
+        let Ok(acquired) = announced.await else { pending::<!>().await };
         Box::pin(renew(connection, group, acquired, confirmed_at)).await
     };
 
     tokio::select! {
         biased;
         response = connection.call_observed(request.into(), timeout, &mut observe) => response,
-        never = renewing => match never {},
+        never = renewing => never,
     }
 }
 
-async fn renew(
-    connection: &NodeConnection,
-    group: GroupName,
-    mut acquired: Acquired,
-    confirmed_at: &mut Instant,
-) -> Infallible {
+async fn renew(connection: &NodeConnection, group: GroupName, mut acquired: Acquired, confirmed_at: &mut Instant) -> ! {
     acquired.partitions.retain(|partition| !partition.leases.is_empty() && partition.lease_ms > 0);
     let Some(lease_ms) = acquired.partitions.iter().map(|partition| partition.lease_ms).min() else {
-        return pending().await;
+        pending::<!>().await
     };
     let interval = renew_interval(Duration::from_millis(lease_ms));
     let to_renewal = |AcquiredPartition { topic, partition, leases, .. }| RenewPartition {

@@ -181,7 +181,7 @@ impl Sasl {
                 Some(()) = OptionFuture::from(deadline.map(sleep_until)) => return LoginEnded::TimedOut,
                 Some(()) = OptionFuture::from(expires_at.map(sleep_until)) => LoginEnded::Expired,
                 error = broker.revoked() => LoginEnded::Revoked(error),
-                never = log_ignored, if ignored.is_some() => match never {},
+                never = log_ignored, if ignored.is_some() => never,
             };
             broker.audit().login_ended(broker.caller(), &ended.to_string());
             ended

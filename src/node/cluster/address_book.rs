@@ -64,8 +64,8 @@ pub(crate) async fn run(node: &Startup) -> NodeError {
         biased;
         error = apply_changes(node) => error,
         error = super::former_cluster::watch(node) => error,
-        never = follow_metadata(node) => match never {},
-        never = exchange_with_peers(node) => match never {},
+        never = follow_metadata(node) => never,
+        never = exchange_with_peers(node) => never,
     }
 }
 
@@ -131,7 +131,7 @@ async fn apply_changes(node: &Startup) -> NodeError {
     }
 }
 
-async fn follow_metadata(node: &Startup) -> std::convert::Infallible {
+async fn follow_metadata(node: &Startup) -> ! {
     let mut changes = node.controller.watch_metadata_version();
     loop {
         // The sender is in the controller, so this does not fail.
@@ -146,7 +146,7 @@ async fn follow_metadata(node: &Startup) -> std::convert::Infallible {
     }
 }
 
-async fn exchange_with_peers(node: &Startup) -> std::convert::Infallible {
+async fn exchange_with_peers(node: &Startup) -> ! {
     let mut exchanged = BTreeMap::new();
     loop {
         tokio::time::sleep_until(node.controller.background().tick_after(EXCHANGE_INTERVAL)).await;

@@ -8,7 +8,7 @@ pub(super) fn bytes(disk: &SimDisk, prefix: &str) -> u64 {
         // Each row of a reference table ends with the size of its payloads.
         Some("refs") => {
             let table = disk.content(&path).unwrap();
-            table[8..].chunks_exact(24).map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum()
+            table[8..].as_chunks::<24>().0.iter().map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum()
         }
         Some("seg") => len,
         _ => 0,

@@ -260,7 +260,7 @@ pub fn is_cluster_name(name: &str) -> bool {
 }
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(highwater_quic::crypto_provider())
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, TlsError> {

@@ -308,7 +308,7 @@ fn new_certificates_work_for_clients_without_ed25519_also_under_an_ed25519_ca() 
     let stored = Authority::read(directory.path(), "orders", now_ms()).unwrap();
 
     // Only the signature of the handshake is restricted: the mapping is what the client offers.
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = highwater_quic::crypto_provider();
     let algorithms = &mut provider.signature_verification_algorithms;
     let offered = algorithms.mapping.iter().filter(|(scheme, _)| *scheme != rustls::SignatureScheme::ED25519);
     algorithms.mapping = offered.copied().collect::<Vec<_>>().leak();

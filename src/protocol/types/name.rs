@@ -198,15 +198,18 @@ macro_rules! name {
 
 name!(
     /// Name of a topic.
-    TopicName, "topic"
+    TopicName,
+    "topic"
 );
 name!(
     /// Name of a consumer group.
-    GroupName, "group"
+    GroupName,
+    "group"
 );
 name!(
     /// Id of a member of a consumer group, given by the coordinator.
-    MemberId, "member"
+    MemberId,
+    "member"
 );
 
 impl TopicName {

@@ -159,7 +159,7 @@ impl Run {
 
     fn marked(&self, topic: &str, text: &str, delay_ms: Option<u64>) -> Message {
         let record = Record { key: Some("a".into()), value: Some(text.to_owned().into()), ..Record::default() };
-        let partition = Some(0).filter(|_| !matches!(self.caller().via, Grpc | Amqp));
+        let partition = (!matches!(self.caller().via, Grpc | Amqp)).then_some(0);
         let (record, due_ms) = (record.with(ID, self.bed.next_number()), delay_ms.map(|ms| self.bed.now_ms() + ms));
         Message { topic: topic.into(), partition, timestamp: None, due_ms, dedup_id: None, record }
     }
@@ -172,7 +172,7 @@ impl Run {
     /// Leases the records of a queue, and settles them.
     async fn lease_all(&mut self, topic: &str, queue: &str, verdict: Verdict) -> Vec<Stored> {
         let via = self.caller().via;
-        let lease_ms = Some(30 * SECOND).filter(|_| !matches!(via, Native | Amqp));
+        let lease_ms = (!matches!(via, Native | Amqp)).then_some(30 * SECOND);
         let request = Acquire { topic: topic.into(), queue: queue.into(), max: 2, filter: None, lease_ms };
         self.bed.expected_records.set(usize::from(self.caller().user == User::Admin || topic == TOPIC));
         let deliveries = call!(self, acquire(&request)).unwrap_or_default();

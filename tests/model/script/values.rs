@@ -236,10 +236,10 @@ pub fn acl() -> impl Strategy<Value = Acl> {
 pub fn acl_query() -> impl Strategy<Value = AclQuery> {
     (acl(), prop::array::uniform6(prop::bool::weighted(0.4))).prop_map(|(acl, has)| AclQuery {
         user: acl.user.filter(|_| has[0]),
-        allows: Some(acl.allows).filter(|_| has[1]),
-        operation: Some(acl.operation).filter(|_| has[2]),
-        resource: Some(acl.resource).filter(|_| has[3]),
-        name: Some(acl.name).filter(|_| has[4]),
+        allows: has[1].then_some(acl.allows),
+        operation: has[2].then_some(acl.operation),
+        resource: has[3].then_some(acl.resource),
+        name: has[4].then_some(acl.name),
         matches_patterns: has[5],
     })
 }

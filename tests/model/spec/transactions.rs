@@ -73,7 +73,7 @@ impl Model {
             self.write(id, is_open);
         }
         if !is_open {
-            self.abort(id, Some(Verdict::Fail(Some(0))).filter(|_| owner.via != Protocol::Native));
+            self.abort(id, (owner.via != Protocol::Native).then_some(Verdict::Fail(Some(0))));
         }
         Ok(())
     }

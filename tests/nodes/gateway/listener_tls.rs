@@ -37,7 +37,7 @@ async fn connect_tls(
 ) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(authority.certificate_pem().as_bytes()).unwrap()).unwrap();
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(highwater_quic::crypto_provider()));
     let config = builder.with_protocol_versions(&[version]).unwrap().with_root_certificates(roots);
 
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config.with_no_client_auth()));

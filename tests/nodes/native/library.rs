@@ -96,7 +96,7 @@ fn failure_whose_receipt_was_dropped_is_reported_by_close_or_else_by_shutdown() 
             let producer = client.producer().delivery_timeout(SECOND).build();
             cluster.isolate_clients(60 * SECOND);
             drop(producer.send(Record::new(JOBS, "x")).await.unwrap());
-            let producer = Some(producer).filter(|_| ending != "drop");
+            let producer = (ending != "drop").then_some(producer);
             sleep(wait * SECOND).await;
 
             let error = match producer.as_ref().filter(|_| ending == "close") {

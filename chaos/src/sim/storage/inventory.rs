@@ -175,7 +175,7 @@ impl Inventory {
 
         let mut position = directory_end + 4;
         self.add_extent(FileKind::Wal, path, start..position, Content::Vital);
-        for descriptor in bytes[start + HEADER_LEN..directory_end].chunks_exact(DESCRIPTOR_LEN) {
+        for descriptor in bytes[start + HEADER_LEN..directory_end].as_chunks::<DESCRIPTOR_LEN>().0 {
             let group = u64_at(descriptor, 0)?;
             let indexes = u64_at(descriptor, 8)?..u64_at(descriptor, 16)?;
             let range = position..position + to_usize(u64_at(descriptor, 24)?);
@@ -361,8 +361,8 @@ impl SegmentEntry {
 
 /// Returns the index after the entries that the valid points of an index file cover without a gap, from `first` on.
 fn end_of_index(points: &[u8], first: Option<u64>, seed: u32) -> Option<u64> {
-    let valid =
-        points.chunks_exact(INDEX_POINT_LEN).filter(|point| Some(crc(seed, [&point[..44]])) == u32_at(point, 44));
+    let points = points.as_chunks::<INDEX_POINT_LEN>().0.iter().map(|point| point.as_slice());
+    let valid = points.filter(|point| Some(crc(seed, [&point[..44]])) == u32_at(point, 44));
     // A write that is repeated after a crash replaces the points of the first attempt.
     valid.fold(first, |end, point| if u64_at(point, 0) <= end { u64_at(point, 32) } else { end })
 }

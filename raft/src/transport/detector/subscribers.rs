@@ -24,7 +24,7 @@ pub(crate) struct Subscribers {
 pub(crate) struct Subscription {
     subscribers: Arc<Subscribers>,
     id: u64,
-    nodes: SmallVec<[NodeId; 4]>,
+    nodes: SmallVec<NodeId, 4>,
     changed: Arc<Notify>,
 }
 
@@ -46,7 +46,7 @@ impl Subscribers {
 impl Subscription {
     /// Names the nodes of interest. Their liveness must be read afterwards.
     pub(crate) fn set_nodes(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
-        let nodes: SmallVec<[NodeId; 4]> = nodes.into_iter().collect();
+        let nodes: SmallVec<NodeId, 4> = nodes.into_iter().collect();
         if nodes == self.nodes {
             return;
         }

@@ -107,7 +107,7 @@ impl NodeIdentity {
         let parse_key =
             || PrivateKeyDer::from_pem_slice(&self.key_pem).map_err(|error| pem_error("private key", &error));
 
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(highwater_quic::crypto_provider());
         let tls_error = |error: &dyn fmt::Display| IdentityError::Tls(error.to_string());
         let (server_verifier, client_verifier) = self.verifiers()?;
         let clock = Arc::new(WallClock(env.clone()));
@@ -158,7 +158,7 @@ impl NodeIdentity {
             roots.add(ca).map_err(|error| pem_error("CA certificate", &error))?;
         }
         let roots = Arc::new(roots);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(highwater_quic::crypto_provider());
         let tls_error = |error: &dyn fmt::Display| IdentityError::Tls(error.to_string());
 
         let revoked = CertificateRevocationListDer::pem_slice_iter(&self.ca_pem).collect::<Result<Vec<_>, _>>();

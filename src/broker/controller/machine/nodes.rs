@@ -40,7 +40,7 @@ impl ControllerMachine {
         let nodes: BTreeMap<_, _> = seeds.keys().map(|node| (*node, NodeLoad::default())).collect();
         let replication_factor =
             u32::try_from(seeds.len()).map_or(1, |seeds| seeds.min(limits::REPLICATION_FACTOR_DEFAULT));
-        let count = u32::try_from(coordinators).map_or(0, |coordinators| coordinators);
+        let count = u32::try_from(coordinators).unwrap_or(0);
         let placed =
             place(&nodes, count, replication_factor).expect("the replication factor is at most the number of seeds");
         let coordinator_placements: Vec<_> =

@@ -61,7 +61,7 @@ struct Claim {
 #[derive(Default)]
 pub(in crate::consumer) struct Claims {
     /// In the order of their records.
-    claims: SmallVec<[Claim; 1]>,
+    claims: SmallVec<Claim, 1>,
     /// By index; empty until a single record is marked.
     is_done: Vec<bool>,
 }

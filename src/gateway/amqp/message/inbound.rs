@@ -80,7 +80,7 @@ impl Message {
     fn release_if_oversized(&mut self, payload: &Bytes) {
         let name_bytes: usize = self.headers.iter().map(|header| header.name.len()).sum();
         let values = self.headers.iter_mut().map(|header| &mut header.value).chain([&mut self.key, &mut self.value]);
-        let mut values: SmallVec<[&mut Bytes; 16]> = values.flatten().collect();
+        let mut values: SmallVec<&mut Bytes, 16> = values.flatten().collect();
         if payload.len() / 2 > name_bytes + values.iter().map(|value| value.len()).sum::<usize>() {
             values.iter_mut().for_each(|value| **value = Bytes::copy_from_slice(value));
         }

@@ -171,7 +171,7 @@ impl Model {
     }
 
     fn run(&mut self, script: &[u8]) {
-        for (position, step) in script.chunks_exact(3).take(1_000).enumerate() {
+        for (position, step) in script.as_chunks::<3>().0.iter().take(1_000).enumerate() {
             let (action, handle, argument) = (step[0] % 16, u32::from(step[1] % 3), step[2]);
             match action {
                 0 | 3..=7 | 12 => self.client_step(position, action, handle, argument),

@@ -11,7 +11,6 @@ use highwater_protocol::{
 };
 use std::{
     collections::{HashMap, HashSet},
-    convert::Infallible,
     sync::Arc,
     time::Duration,
 };
@@ -38,7 +37,7 @@ pub(super) async fn run(demo: Arc<Demo>, client: Client, operations: Operations)
     let mut emails = Emails::default();
     loop {
         traffic.wait_until_running().await;
-        let result: Result<Infallible> = async {
+        let result: Result<!> = async {
             let orders = NewTopic::new(topic(ORDERS)).partitions(PARTITIONS).with(RETENTION);
             let id = traffic.client.admin().ensure_topic(orders).await?.topic.id;
             if topic_id.replace(id) != Some(id) {
@@ -94,7 +93,7 @@ impl Traffic {
         *self.demo.is_running.borrow() == Some(true)
     }
 
-    async fn produce(&self, last_order: &mut u64) -> Result<Infallible> {
+    async fn produce(&self, last_order: &mut u64) -> Result<!> {
         let producer = self.client.producer().build();
         let mut receipts = FuturesUnordered::new();
         let mut ticks = tokio::time::interval(TICK);
@@ -135,7 +134,7 @@ impl Traffic {
     }
 
     /// Reads each acknowledged record back from its offset.
-    async fn verify(&self) -> Result<Infallible> {
+    async fn verify(&self) -> Result<!> {
         loop {
             sleep(5 * TICK).await;
             for partition in 0..PARTITIONS {
@@ -168,7 +167,7 @@ impl Traffic {
         }
     }
 
-    async fn consume(&self) -> Result<Infallible> {
+    async fn consume(&self) -> Result<!> {
         loop {
             self.wait_until_running().await;
             let consumer = self.client.consumer().start(Position::Earliest).auto_commit(Some(Duration::from_secs(1)));
@@ -184,7 +183,7 @@ impl Traffic {
         }
     }
 
-    async fn send_emails(&self, emails: &mut Emails) -> Result<Infallible> {
+    async fn send_emails(&self, emails: &mut Emails) -> Result<!> {
         let admin = self.client.admin();
         admin.ensure_topic(NewTopic::new(topic(EMAILS)).with(RETENTION)).await?;
         let queue = NewQueue::new(GroupName::from_static(MAILER), [topic(EMAILS)]);

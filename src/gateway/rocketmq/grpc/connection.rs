@@ -24,7 +24,6 @@ use hyper::{server::conn::http2, service::service_fn};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use std::{
-    convert::Infallible,
     error::Error as _,
     io,
     pin::{Pin, pin},
@@ -120,7 +119,7 @@ impl Connection {
         let reader = LoginGate { reader, connection: self.clone(), bytes_left: LOGIN_BYTES_MAX };
         let reader = super::authority::ValidAuthority::new(reader);
         let writer = CountingWriter { writer, connection: self.clone() };
-        let service = service_fn(|request| call::serve(self.clone(), request).map(Ok::<_, Infallible>).boxed_local());
+        let service = service_fn(|request| call::serve(self.clone(), request).map(Ok::<_, !>).boxed_local());
         let http = http2::Builder::new(Spawner(self.gateway.0.env.clone()))
             .auto_date_header(false)
             .max_concurrent_streams(STREAMS_MAX)

@@ -21,7 +21,7 @@ struct ConnectedPair<C, S = ()> {
 fn tls_configs() -> (rustls::ServerConfig, rustls::ClientConfig) {
     let certified = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::try_from(certified.signing_key.serialize_der()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(highwater_quic::crypto_provider());
 
     let server = rustls::ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13])

@@ -463,7 +463,7 @@ impl Client for Native {
                 self.admin().await.purge_queue(&parse(queue), &parse(topic), number, ranges).await.map_err(refusal)?;
         }
         // A purge that is resent does not count what its first copy has removed.
-        Ok(Some(count).filter(|_| self.bed.sends() == 1))
+        Ok((self.bed.sends() == 1).then_some(count))
     }
 
     async fn dead_letters(&mut self, topic: &str, queue: &str) -> Answer<Vec<Stored>> {

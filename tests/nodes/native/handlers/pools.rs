@@ -33,7 +33,7 @@ struct Billing {
 
 impl Billing {
     fn start_or_panic(&self) {
-        assert!(self.failing_starts.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_err(), "no database");
+        assert!(self.failing_starts.try_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_err(), "no database");
     }
 }
 

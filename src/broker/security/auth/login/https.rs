@@ -72,6 +72,6 @@ fn client_config(ca: Option<&Path>) -> Result<ClientConfig, LoadError> {
         return Err("no trusted CA certificate was found; set oauth.jwks_ca".into());
     }
 
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(highwater_quic::crypto_provider()));
     Ok(builder.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth())
 }

@@ -41,7 +41,7 @@ class Kafka:
         self.java += [f"-Djdk.net.hosts.file={self.directory}/hosts", f"-Djava.io.tmpdir={self.directory}"]
         self.java += ["-cp", maven_jars(ROOT / "tests/compare/java/pom.xml", "kafka")]
 
-    def __enter__(self) -> "Kafka":
+    def __enter__(self) -> Kafka:
         format_storage = [*self.java, "kafka.tools.StorageTool", "format", "-t", "ZGlmZmVyZW50aWFsLXRlcw"]
         if self.secure:
             self.create_certificates()

@@ -49,7 +49,7 @@ class Cluster:
     """
 
     # The clusters whose logs are shown if the current test fails.
-    recent: ClassVar[list["Cluster"]] = []
+    recent: ClassVar[list[Cluster]] = []
 
     def __init__(
         self,

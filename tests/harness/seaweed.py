@@ -83,7 +83,7 @@ class Seaweed:
             *(f"-{name}={port}" for name, port in ports.items()),
         ]
 
-    def __enter__(self) -> "Seaweed":
+    def __enter__(self) -> Seaweed:
         self.start()
         try:
             retry = (AssertionError,)

@@ -103,7 +103,7 @@ def install_python(package: Path) -> Path:
 
 
 def install_conda(*packages: str) -> Path:
-    """Returns the prefix of an environment with packages from conda-forge, such as `nodejs=24`."""
+    """Returns the prefix of an environment with packages from conda-forge, such as `seaweedfs=4.18`."""
     require_programs("micromamba")
     script = f'micromamba create -q -y -p "$PWD/prefix" -c conda-forge {" ".join(packages)}'
     return install("conda", {}, script, lock="conda") / "prefix"

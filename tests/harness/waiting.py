@@ -3,9 +3,6 @@
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 # Timeout of a step, in seconds.
 TIMEOUT = 90
@@ -19,7 +16,7 @@ class TimedOut(AssertionError):
     pass
 
 
-def wait_until(
+def wait_until[T](
     what: str, poll: Callable[[], T | None], timeout: float = TIMEOUT, retry: tuple[type[Exception], ...] = ()
 ) -> T:
     """Returns the first true result of `poll`, which may raise the errors in `TRANSIENT` and `retry` until then."""

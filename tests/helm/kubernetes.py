@@ -41,7 +41,7 @@ def project(files: dict[str, bytes], volume: Path, group: int, mode: int) -> Non
 
 
 class Pod:
-    def __init__(self, cluster: "Cluster", ordinal: int) -> None:
+    def __init__(self, cluster: Cluster, ordinal: int) -> None:
         stateful_set = find(cluster.objects, "StatefulSet")
         self.name = f"{stateful_set['metadata']['name']}-{ordinal}"
         self.template: Object = stateful_set["spec"]["template"]
@@ -77,7 +77,7 @@ class Pod:
     def _expand(self, text: str) -> str:
         return re.sub(r"\$\((\w+)\)", lambda match: self.host.variables.get(match[1], match[0]), text)
 
-    def write_volume(self, cluster: "Cluster", name: str) -> Path:
+    def write_volume(self, cluster: Cluster, name: str) -> Path:
         """Volumes belong to root and to the pod's `fsGroup`."""
         spec = self.template["spec"]
         group = spec["securityContext"]["fsGroup"]

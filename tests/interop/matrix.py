@@ -44,7 +44,7 @@ JAVA_GRPC = [*GRPC, "large_body", "sql_filter", "shared_log"]
 RUST_GRPC = words("simple fifo delay transaction retry tag_filter sql_filter")
 
 REMOTING_CLIENTS = {
-    "java-5": Row("rocketmq-client", "5.5.0", "Java", LIST, JAVA_REMOTING, EVERYTHING),
+    "java-5": Row("rocketmq-client", "5.5.1", "Java", LIST, JAVA_REMOTING, EVERYTHING),
     "java-4": Row("rocketmq-client", "4.9.8", "Java", LIST, JAVA_REMOTING, EVERYTHING),
     "spring": Row("rocketmq-spring-boot-starter", "2.3.6", "Java", LIST, SPRING_REMOTING, EVERYTHING),
     "go": Row("rocketmq-client-go", "2.1.3", "Go", LIST, GO_REMOTING, ["transaction"]),
@@ -53,7 +53,7 @@ REMOTING_CLIENTS = {
     "rust": Row("rocketmq-client-rust", "1.0.0", "Rust", LIST, [*GO_REMOTING, "request_reply"], EVERYTHING),
 }
 GRPC_CLIENTS = {
-    "java-grpc": Row("rocketmq-client-java", "5.2.0", "Java", LIST, JAVA_GRPC, ["transaction"]),
+    "java-grpc": Row("rocketmq-client-java", "5.2.2", "Java", LIST, JAVA_GRPC, ["transaction"]),
     "go-grpc": Row("rocketmq-clients/golang", "5.1.4", "Go", HOST_NAMES, [*GRPC, "priority"], ["transaction"]),
     "python-grpc": Row("rocketmq-python-client", "5.1.2", "Python", LIST, [*GRPC, "priority"], ["transaction"]),
     "node": Row("rocketmq-client-nodejs", "1.0.8", "Node.js", BALANCER, GRPC, ["transaction"]),
@@ -68,11 +68,11 @@ QPID = words("""
     activemq_names""")
 AMQP = words("round_trip outcomes selector")
 AMQP_CLIENTS = {
-    "qpid": Row("qpid-jms-client", "2.10.0", "Java", FAILOVER_URL, QPID, EVERYTHING),
+    "qpid": Row("qpid-jms-client", "2.11.0", "Java", FAILOVER_URL, QPID, EVERYTHING),
     "spring": Row(
-        "spring-boot-starter-jms", "4.2.0", "Java", FAILOVER_URL, ["transacted_listener", "request_reply"], EVERYTHING
+        "spring-boot-starter-jms", "4.2.1", "Java", FAILOVER_URL, ["transacted_listener", "request_reply"], EVERYTHING
     ),
-    "camel": Row("camel-jms", "4.22.3", "Java", FAILOVER_URL, ["transacted_route", "request_reply"], EVERYTHING),
+    "camel": Row("camel-jms", "4.23.0", "Java", FAILOVER_URL, ["transacted_route", "request_reply"], EVERYTHING),
     "proton": Row("python-qpid-proton", "0.40.0", "Python", "`urls`", [*AMQP, "plain_subscribers"]),
     "rhea": Row("rhea", "3.0.5", "Node.js", "`connection_details`", [*AMQP, "drain"]),
     # Its drain grants no credit, and Artemis does not respond to that.

@@ -15,6 +15,6 @@ def describe_checkout(root: Path) -> tuple[str, bytes]:
         untracked = git("ls-files", "--others", "--exclude-standard")
         changes = git("diff", "HEAD") + untracked + git("hash-object", "--stdin-paths", stdin=untracked)
         return git("rev-parse", "--short=8", "HEAD").decode().strip() + ("+" if changes else ""), changes
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         # Nothing shows that the code is unchanged, so the run cannot be continued.
         return "unknown", os.urandom(8)

@@ -51,7 +51,7 @@ class Part:
     commands: Sequence[Command]
     tools: Sequence[Tool] = ()
     # Parts without a level, which run only for the parts that name them here.
-    builds: Sequence["Part"] = ()
+    builds: Sequence[Part] = ()
     level: Level | None = None
     # Runs at low priority beside the parts of `ci`, on the cores that they leave idle. It can have no builds.
     is_background: bool = False

@@ -49,7 +49,7 @@ class Result:
     def add_junit(self, report: Path) -> None:
         try:
             cases = ElementTree.parse(report).iter("testcase")
-        except (OSError, ElementTree.ParseError):
+        except OSError, ElementTree.ParseError:
             self.failed.append("pytest wrote no report")
             return
 
@@ -76,7 +76,7 @@ class Store:
         """Returns `None` for a damaged file too, so that its part runs again."""
         try:
             return Result(**json.loads((self.directory / f"{part}.json").read_text()))
-        except (OSError, ValueError, TypeError):
+        except OSError, ValueError, TypeError:
             return None
 
     def save(self, result: Result) -> None:

@@ -4,14 +4,13 @@ import io
 import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping
-from typing import Self, TypeVar
+from typing import Self
 
 from harness import wait_until
 from storage.cluster import SETUP_TIMEOUT_SECONDS, Cluster
 
 PRODUCE, FETCH, LIST_OFFSETS = (0, 3), (1, 4), (2, 1)
 EARLIEST = -2
-T = TypeVar("T")
 
 
 def crc_of_byte(crc: int) -> int:
@@ -64,7 +63,7 @@ class Connection:
         self.responses.close()
         self.socket.close()
 
-    def request(
+    def request[T](
         self,
         kind: tuple[int, int],
         header: bytes,

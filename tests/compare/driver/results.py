@@ -53,7 +53,7 @@ class Results:
     failures: list[str] = field(default_factory=list)
 
     @classmethod
-    def from_json(cls, document: dict[str, Any]) -> "Results":
+    def from_json(cls, document: dict[str, Any]) -> Results:
         fields = {name: document[name] for name in cls.__dataclass_fields__ if name in document}
         fields["link"] = fields.get("link") and Link(**fields["link"])
         fields["samples"] = [Sample(**sample) for sample in fields["samples"]]

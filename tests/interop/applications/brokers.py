@@ -115,7 +115,7 @@ class Feeder:
 
         self.sent = broker.produce(topic, values())
 
-    def __enter__(self) -> "Feeder":
+    def __enter__(self) -> Feeder:
         self.thread.start()
         return self
 

@@ -15,7 +15,7 @@ class Transactor:
         self.topic, self.responses = name, 0
         self.process = client.run(broker, "transact", name, str(timeout_ms))
 
-    def __enter__(self) -> "Transactor":
+    def __enter__(self) -> Transactor:
         self.response("an epoch")
         return self
 

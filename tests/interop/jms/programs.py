@@ -30,7 +30,7 @@ class Broker:
     name_server: str = ""
 
     @classmethod
-    def of(cls, cluster: KafkaNodes) -> "Broker":
+    def of(cls, cluster: KafkaNodes) -> Broker:
         return cls(cluster.addresses("amqp"), cluster, cluster.address(1, "rocketmq"))
 
     @property

@@ -31,7 +31,7 @@ class Usage(NamedTuple):
     written_bytes: int
 
     @classmethod
-    def of(cls, pid: int) -> "Usage":
+    def of(cls, pid: int) -> Usage:
         process = Path(f"/proc/{pid}")
         stat = (process / "stat").read_text().rpartition(")")[2].split()
         (written,) = re.findall(r"^write_bytes: (\d+)", (process / "io").read_text(), re.M)

@@ -13,8 +13,8 @@ If the variable LOGIN is set, `produce` logs in with its settings; see `harness.
 import sys
 from pathlib import Path
 
-from harness import Program, require_programs, run
-from harness.tools import QUICK_START, build_go, compile_java, install_conda, install_node
+from harness import Program, require_programs
+from harness.tools import QUICK_START, build_go, compile_java, install_node
 
 SOURCES = Path(__file__).parent
 NAMES = ["java", "kafka-tools", "franz-go", "platformatic", "kafkajs", "confluent-kafka", "kafka-python", "kcat"]
@@ -34,12 +34,6 @@ EXITS_ON_ERROR = {
 RESTARTS_MAX = 8
 
 
-def newer_node():
-    """Finds a Node.js version that @platformatic/kafka supports: the installed one, or one from conda-forge."""
-    version = tuple(map(int, run(["node", "-p", "process.versions.node"]).split(".")))
-    return "node" if version >= (22, 22) else install_conda("nodejs=24") / "bin/node"
-
-
 def install(name):
     """Returns the command that runs a client's program."""
     if name in ("java", "kafka-tools"):
@@ -47,8 +41,7 @@ def install(name):
         env = ["env", f"CLASSPATH={path}", f"JDK_JAVA_OPTIONS={' '.join(QUICK_START)}"]
         return [*env, "java", "Interop"] if name == "java" else [*env, SOURCES / "kafka-tools.sh"]
     if name in ("kafkajs", "platformatic"):
-        script = install_node(SOURCES / "node") / f"{name}.js"
-        return ["node" if name == "kafkajs" else newer_node(), script]
+        return ["node", install_node(SOURCES / "node") / f"{name}.js"]
     if name == "franz-go":
         return [build_go(SOURCES / "go")]
     if name == "kcat":

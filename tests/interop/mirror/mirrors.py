@@ -42,7 +42,7 @@ class Highwater(Broker):
             found = (self.status(name) or {"topics": []})["topics"]
             ends = {it["topic"]: [partition["end"] for partition in it["partitions"]] for it in found}
             return all(
-                len(ends.get(topic, [])) == len(offsets) and all(map(int.__ge__, ends[topic], offsets))
+                len(ends.get(topic, [])) == len(offsets) and all(map(int.__ge__, ends[topic], offsets, strict=True))
                 for topic, offsets in wanted.items()
             )
 

@@ -18,7 +18,7 @@ class OldKafka(Kafka):
         self.zookeeper_port = self.ports.pop("CONTROLLER")
         self.java[-2:] = ["-Xmx384m", "-Dzookeeper.jmx.log4j.disable=true", "-cp", maven_jars(POM, release)]
 
-    def __enter__(self) -> "OldKafka":
+    def __enter__(self) -> OldKafka:
         config = self.directory / "zookeeper.properties"
         config.write_text(
             f"dataDir={self.directory}/zookeeper\nclientPort={self.zookeeper_port}\nclientPortAddress=127.0.0.1\n"

@@ -30,7 +30,7 @@ class Broker:
     cluster: KafkaNodes | None = None
 
     @classmethod
-    def of(cls, cluster: KafkaNodes) -> "Broker":
+    def of(cls, cluster: KafkaNodes) -> Broker:
         return cls(cluster.addresses("rocketmq"), cluster.address(1, "rocketmq_grpc"), cluster)
 
     @property

@@ -2,7 +2,6 @@
 
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 from confluent_kafka import ConsumerGroupTopicPartitions
 from confluent_kafka.admin._acl import AclBinding, AclBindingFilter, AclOperation, AclPermissionType
@@ -17,8 +16,6 @@ from interop.applications.brokers import Broker
 from interop.mirror.mirrors import broker_of
 from interop.tools.programs import java_command
 from interop.tools.targets import Target, commit
-
-Acl = TypeVar("Acl", bound=AclBinding)
 
 TOPIC = GROUP = "mirrored"
 CONFIGS = {"max.message.bytes": "52428800", "retention.ms": "7200000"}
@@ -49,7 +46,7 @@ def properties(clusters: dict[str, Broker]) -> str:
     return "".join(f"{key}={value}\n" for key, value in config.items())
 
 
-def read_acl(kind: type[Acl], topic: str) -> Acl:
+def read_acl[Acl: AclBinding](kind: type[Acl], topic: str) -> Acl:
     pattern, allow = ResourcePatternType.LITERAL, AclPermissionType.ALLOW
     return kind(ResourceType.TOPIC, topic, pattern, "User:reader", "*", AclOperation.READ, allow)
 

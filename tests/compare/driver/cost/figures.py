@@ -28,7 +28,7 @@ class Usage:
     # Of the largest node, at the end.
     resident_megabytes: float
 
-    def since(self, start: "Usage") -> "Usage":
+    def since(self, start: Usage) -> Usage:
         return Usage(
             self.seconds - start.seconds,
             self.node_cpu_seconds - start.node_cpu_seconds,

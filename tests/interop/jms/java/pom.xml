@@ -4,28 +4,28 @@
   <artifactId>jms-interop</artifactId>
   <version>1</version>
   <dependencies>
-    <dependency><groupId>org.apache.qpid</groupId><artifactId>qpid-jms-client</artifactId><version>2.10.0</version></dependency>
+    <dependency><groupId>org.apache.qpid</groupId><artifactId>qpid-jms-client</artifactId><version>2.11.0</version></dependency>
   </dependencies>
   <profiles>
     <profile><id>qpid</id></profile>
     <profile>
       <id>spring</id>
       <dependencies>
-        <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-jms</artifactId><version>4.2.0</version></dependency>
+        <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-jms</artifactId><version>4.2.1</version></dependency>
       </dependencies>
     </profile>
     <profile>
       <id>camel</id>
       <dependencies>
-        <dependency><groupId>org.apache.camel</groupId><artifactId>camel-core</artifactId><version>4.22.3</version></dependency>
-        <dependency><groupId>org.apache.camel</groupId><artifactId>camel-jms</artifactId><version>4.22.3</version></dependency>
+        <dependency><groupId>org.apache.camel</groupId><artifactId>camel-core</artifactId><version>4.23.0</version></dependency>
+        <dependency><groupId>org.apache.camel</groupId><artifactId>camel-jms</artifactId><version>4.23.0</version></dependency>
       </dependencies>
     </profile>
     <profile>
       <id>rocketmq</id>
       <dependencies>
         <dependency>
-          <groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-client</artifactId><version>5.5.0</version>
+          <groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-client</artifactId><version>5.5.1</version>
         </dependency>
       </dependencies>
     </profile>

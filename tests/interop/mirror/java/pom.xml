@@ -4,7 +4,8 @@
   <artifactId>old-kafka</artifactId>
   <version>1</version>
   <dependencies>
-    <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>1.7.36</version></dependency>
+    <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-api</artifactId><version>2.0.20</version></dependency>
+    <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId><version>2.0.20</version></dependency>
   </dependencies>
   <!-- One profile for each release of Kafka that runs with ZooKeeper. -->
   <profiles>
@@ -23,7 +24,7 @@
     <profile>
       <id>3.9</id>
       <dependencies>
-        <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>3.9.1</version></dependency>
+        <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka_2.13</artifactId><version>3.9.2</version></dependency>
       </dependencies>
     </profile>
   </profiles>

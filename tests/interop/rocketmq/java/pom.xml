@@ -8,7 +8,7 @@
     <profile>
       <id>java-5</id>
       <dependencies>
-        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-tools</artifactId><version>5.5.0</version></dependency>
+        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-tools</artifactId><version>5.5.1</version></dependency>
       </dependencies>
     </profile>
     <profile>
@@ -20,7 +20,7 @@
     <profile>
       <id>java-grpc</id>
       <dependencies>
-        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-client-java</artifactId><version>5.2.0</version></dependency>
+        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-client-java</artifactId><version>5.2.2</version></dependency>
       </dependencies>
     </profile>
     <profile>
@@ -32,7 +32,7 @@
     <profile>
       <id>mqadmin</id>
       <dependencies>
-        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-tools</artifactId><version>5.5.0</version></dependency>
+        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-tools</artifactId><version>5.5.1</version></dependency>
       </dependencies>
     </profile>
     <profile>
@@ -44,7 +44,7 @@
     <profile>
       <id>bench</id>
       <dependencies>
-        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-client</artifactId><version>5.5.0</version></dependency>
+        <dependency><groupId>org.apache.rocketmq</groupId><artifactId>rocketmq-client</artifactId><version>5.5.1</version></dependency>
         <dependency><groupId>org.apache.kafka</groupId><artifactId>kafka-clients</artifactId><version>4.4.0</version></dependency>
       </dependencies>
     </profile>

@@ -351,5 +351,5 @@ def packaging() -> list[Part]:
             [*NAMESPACES, MICROMAMBA, debian("systemd-analyze", "systemd"), debian("pgrep", "procps")],
             [Part("build-release", "the release files", shell("config/release/build"), [*RUST, tools.LLVM_TOOLS, GO])],
         ),
-        Part("macos", "compilation for macOS on Apple silicon", shell("tests/macos"), [*RUST, MICROMAMBA]),
+        Part("macos", "compilation for macOS on Apple silicon", shell("tests/macos"), [*RUST, tools.MACOS_STD]),
     ]

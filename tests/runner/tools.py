@@ -31,6 +31,7 @@ RUST = [Tool("cargo", "cargo --version", None, "install Rust with rustup"), CC]
 RUSTFMT = _component("rustfmt", "cargo fmt --version")
 CLIPPY = _component("clippy", "cargo clippy --version")
 LLVM_TOOLS = _component("llvm-tools", 'test -x "$(rustc --print target-libdir)/../bin/llvm-profdata"')
+MACOS_STD = _component("rust-std-aarch64-apple-darwin", "rustup target list --installed | grep aarch64-apple-darwin")
 
 VENV = "target/tools/python"
 PYTHON = [

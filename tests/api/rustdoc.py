@@ -6,7 +6,8 @@ An item is a set of lines, chosen so that a compatible extension only adds lines
 members that a program must list: the fields or variants of an exhaustive type, and the required items of a trait.
 
 Not covered: the values of constants, Cargo features, whether the future of an `async fn` is `Send`, and the members and
-impls of undocumented types, even if they appear in signatures. Rustdoc can also omit a conversion into a foreign type.
+impls of undocumented types, even if they appear in signatures. Rustdoc also omits conversions into foreign types;
+`tests/contracts/conversions.rs` checks those.
 """
 
 import html

@@ -84,7 +84,11 @@ impl TestPartition {
     }
 
     /// Produces the batches; fails with one of the rejections, if there are any.
-    async fn try_produce(&self, connection: &mut RawConnection, batches: &[Batch]) -> Result<Vec<Produced>, Message> {
+    async fn try_produce(
+        &self,
+        connection: &mut RawConnection,
+        batches: &[Batch],
+    ) -> Result<Vec<Produced>, Box<Message>> {
         let frame = |batch: &Batch| {
             let produce = Produce { topic: self.id, partition: 0, ack: AckLevel::Quorum, timeout_ms: 10_000 };
             Frame::new(1, produce).with_body(vec![batch.bytes().clone()])
@@ -95,7 +99,7 @@ impl TestPartition {
             let response = tokio::time::timeout(support::WAIT_TIMEOUT, connection.stream.receiver.receive()).await;
             responses.push(match response.expect("timed out waiting for a response").unwrap().message {
                 Message::Produced(produced) => Ok(produced),
-                other => Err(other),
+                other => Err(Box::new(other)),
             });
         }
         responses.into_iter().collect()

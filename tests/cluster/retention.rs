@@ -39,7 +39,7 @@ fn segment_bytes(data: &Path) -> u64 {
         }
         // Each row of a reference table ends with the size of its payloads.
         let table = fs::read(file.path()).ok()?;
-        Some(table[8..].chunks_exact(24).map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum())
+        Some(table[8..].as_chunks::<24>().0.iter().map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum())
     };
     files.filter_map(size).sum()
 }

@@ -7,6 +7,7 @@ mod advice;
 #[cfg(all(feature = "actix", feature = "testing"))]
 mod api_programs;
 mod chaos_usage;
+mod conversions;
 mod frozen_enums;
 mod generate;
 #[cfg(feature = "testing")]

@@ -10,6 +10,7 @@ import org.apache.kafka.common.message.JoinGroupRequestData.*;
 import org.apache.kafka.common.message.JoinGroupResponseData.JoinGroupResponseMember;
 import org.apache.kafka.common.metrics.Metrics;
 import org.apache.kafka.common.utils.*;
+import org.apache.kafka.common.utils.internals.LogContext;
 
 /** Replays Confluent Schema Registry 8.3.1: its store in a compacted topic, and its election in a group of its own type. */
 public class SchemaRegistry extends Replay {

@@ -72,7 +72,7 @@ AMQP_CLIENTS = {
     "spring": Row(
         "spring-boot-starter-jms", "4.2.1", "Java", FAILOVER_URL, ["transacted_listener", "request_reply"], EVERYTHING
     ),
-    "camel": Row("camel-jms", "4.23.0", "Java", FAILOVER_URL, ["transacted_route", "request_reply"], EVERYTHING),
+    "camel": Row("camel-jms", "4.22.3", "Java", FAILOVER_URL, ["transacted_route", "request_reply"], EVERYTHING),
     "proton": Row("python-qpid-proton", "0.40.0", "Python", "`urls`", [*AMQP, "plain_subscribers"]),
     "rhea": Row("rhea", "3.0.5", "Node.js", "`connection_details`", [*AMQP, "drain"]),
     # Its drain grants no credit, and Artemis does not respond to that.

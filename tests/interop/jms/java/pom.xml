@@ -17,8 +17,8 @@
     <profile>
       <id>camel</id>
       <dependencies>
-        <dependency><groupId>org.apache.camel</groupId><artifactId>camel-core</artifactId><version>4.23.0</version></dependency>
-        <dependency><groupId>org.apache.camel</groupId><artifactId>camel-jms</artifactId><version>4.23.0</version></dependency>
+        <dependency><groupId>org.apache.camel</groupId><artifactId>camel-core</artifactId><version>4.22.3</version></dependency>
+        <dependency><groupId>org.apache.camel</groupId><artifactId>camel-jms</artifactId><version>4.22.3</version></dependency>
       </dependencies>
     </profile>
     <profile>

@@ -209,10 +209,25 @@ pub(crate) async fn subtract_removed_records_from_lag(
     removed
 }
 
-/// Formats the notice about records that retention removed before the group read them.
+/// Formats the notice about unread records below the log's start. Retention is only one of the causes.
 pub(crate) fn format_retention_notice(removed: &BTreeMap<(String, u32), u64>) -> Option<String> {
     let count = removed.values().sum();
     let were = if count == 1 { "was" } else { "were" };
     let records = output::pluralize(count, "record");
-    (count > 0).then(|| format!("{records} {were} removed by retention before the consumer group read them"))
+    let topics = Vec::from_iter(BTreeSet::from_iter(removed.keys().map(|(topic, _)| topic.as_str()))).join(", ");
+    (count > 0).then(|| format!("{records} {were} removed from {topics} before the consumer group read them"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notice_names_each_topic_with_removed_records_once() {
+        let removed = [("orders.unmirrored", 0), ("orders.unmirrored", 1), ("clicks", 0)];
+        let removed = BTreeMap::from(removed.map(|(topic, partition)| ((topic.to_owned(), partition), 2)));
+        let expected = "6 records were removed from clicks, orders.unmirrored before the consumer group read them";
+        assert_eq!(format_retention_notice(&removed).unwrap(), expected);
+        assert_eq!(format_retention_notice(&BTreeMap::new()), None);
+    }
 }

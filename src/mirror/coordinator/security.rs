@@ -18,7 +18,7 @@ use highwater_protocol::{
     limits,
     types::{
         decode, encode,
-        security::{Acl, Effect, PatternType, ResourceType, SecurityChange},
+        security::{Acl, Effect, PatternType, ResourceType, SecurityChange, SecurityMode},
     },
 };
 use std::collections::BTreeMap;
@@ -28,6 +28,7 @@ pub(crate) struct Copier {
     /// The version at the source and the version here, after the last complete copy.
     versions: Option<(u64, u64)>,
     conflicts: usize,
+    has_source_acls: bool,
 }
 
 /// One step towards the source's state of the item with this key.
@@ -98,7 +99,17 @@ impl Copier {
                 self.conflicts
             ));
         }
+        security.notes.extend(self.unenforced_note(mirror));
         Ok(Outcome { problems: Vec::new(), notes: security.notes })
+    }
+
+    /// The security mode is not copied, so the copies of protected topics can be open to everyone.
+    fn unenforced_note(&self, mirror: &Mirror<'_>) -> Option<String> {
+        (self.has_source_acls && mirror.node.metadata().security.mode() != SecurityMode::Enforce).then(|| {
+            "the source has ACLs, but this cluster enforces none, so any client can read the copies; run `highwater \
+             security enforce`"
+                .into()
+        })
     }
 
     fn plan(&mut self, mirror: &Mirror<'_>, at_source: Vec<SecurityChange>, copied: Vec<Binary>) -> Vec<Step> {
@@ -111,6 +122,7 @@ impl Copier {
 
         let mut steps = Vec::new();
         self.conflicts = 0;
+        self.has_source_acls = at_source.iter().any(|change| matches!(change, SecurityChange::CreateAcl(_)));
         for (key, change) in at_source.into_iter().filter_map(with_key) {
             match (here.get(&key), owned.remove(&key).is_some()) {
                 (Some(own), true) if *own == change => {}
@@ -139,9 +151,10 @@ pub(crate) async fn check(mirror: &Mirror<'_>, blockers: &mut Vec<String>) -> Re
     if mirror.link.config.skips_security {
         return Ok(Vec::new());
     }
-    let at_source = mirror.source.security(mirror.name, None).await?;
-    let mut steps =
-        at_source.changes.map(|changes| Copier::default().plan(mirror, changes, at_source.copied)).unwrap_or_default();
+    let mut at_source = mirror.source.security(mirror.name, None).await?;
+    let mut copier = Copier::default();
+    let mut steps = at_source.changes.map(|changes| copier.plan(mirror, changes, at_source.copied)).unwrap_or_default();
+    at_source.notes.extend(copier.unenforced_note(mirror));
     steps.sort_by_key(Step::stage);
 
     let mut security = mirror.node.metadata().security.clone();

@@ -61,8 +61,16 @@ async fn is_due(mirror: &Mirror<'_>, name: &TopicName, linked: &LinkedTopic, top
         let at_source = mirror.source.topics(Some(vec![name.clone()])).await?;
         return Ok(at_source.iter().any(|topic| topic.name == name.as_str()));
     }
-    let is_compared = |it: &MirroredPartition| it.diverged_at.is_some() || it.fetched_ms_ago.is_some();
-    Ok(topic.is_complete() && topic.partitions.iter().all(is_compared) && has_diverged(topic))
+    Ok(topic.is_complete() && are_compared(&topic.partitions) && has_diverged(topic))
+}
+
+/// A fetch from before an outage of the source does not count, or the side topic would keep that whole partition.
+fn are_compared(partitions: &[MirroredPartition]) -> bool {
+    partitions.iter().all(|it| it.diverged_at.is_some() || has_fetched_recently(it))
+}
+
+fn has_fetched_recently(partition: &MirroredPartition) -> bool {
+    partition.fetched_ms_ago.is_some_and(|ms| ms <= CURRENT_MS)
 }
 
 fn has_diverged(topic: &MirroredTopic) -> bool {
@@ -71,8 +79,7 @@ fn has_diverged(topic: &MirroredTopic) -> bool {
 
 /// Returns, for each partition, the offset below which the source is known to have the same records.
 pub(crate) fn shared_ends(topic: &MirroredTopic) -> Vec<u64> {
-    let is_current =
-        |it: &MirroredPartition| it.fetched_ms_ago.is_some_and(|ms| ms <= CURRENT_MS) && it.problem.is_none();
+    let is_current = |it: &MirroredPartition| has_fetched_recently(it) && it.problem.is_none();
     let end = |partition: &MirroredPartition| match partition.diverged_at {
         Some(offset) => offset,
         None if has_diverged(topic) && is_current(partition) => partition.end,
@@ -157,4 +164,19 @@ async fn finish_rejoins_of(node: &Node, mirror: &str) -> Result<()> {
         node.edit(mirror, MirrorEdit::HistoryCopied(id, starts)).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use highwater_protocol::construct;
+
+    #[test]
+    fn topic_is_set_aside_only_when_its_other_partitions_have_reached_the_source_again() {
+        let diverged = construct!(MirroredPartition { diverged_at: Some(5), ..MirroredPartition::default() });
+        for (fetched_ms_ago, expected) in [(None, false), (Some(CURRENT_MS + 1), false), (Some(CURRENT_MS), true)] {
+            let other = construct!(MirroredPartition { fetched_ms_ago, ..MirroredPartition::default() });
+            assert_eq!(are_compared(&[diverged.clone(), other]), expected, "{fetched_ms_ago:?}");
+        }
+    }
 }

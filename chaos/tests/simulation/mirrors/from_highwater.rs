@@ -4,7 +4,7 @@ use super::*;
 use highwater::{
     GroupName, NewQueue, NewTopic, Position, Record,
     client::{MirrorConfig, MirrorState, Promotion, PromotionMode},
-    types::security::UserName,
+    types::security::{Acl, CLUSTER_NAME, Operation, PatternType, Principal, ResourceType, SecurityMode, UserName},
 };
 use highwater_protocol::construct;
 
@@ -105,6 +105,34 @@ fn cancelled_switchover_reopens_the_source() {
             read(&second.client().await, &ORDERS).await.unwrap(),
             [(0, 0, "open".into()), (0, 1, "later".into())]
         );
+    });
+}
+
+#[test]
+fn plan_and_status_warn_until_the_standby_enforces_the_acls() {
+    on_cluster(1, async |first| {
+        let second = first.start_second_cluster().await;
+        let (source, standby) = (first.client().await.admin(), second.client().await.admin());
+        let warns = |notes: &[String]| notes.iter().any(|note| note.contains("highwater security enforce"));
+        let config = MirrorConfig::new(first.url(), ["*"]);
+        assert!(!warns(&standby.check_mirror(MIRROR, config.clone()).await.unwrap().notes));
+
+        let acls = [(ResourceType::Cluster, CLUSTER_NAME), (ResourceType::Topic, Acl::WILDCARD)];
+        source
+            .create_acls(
+                acls.map(|(kind, name)| {
+                    Acl::allow(Principal::Anonymous, Operation::All, kind, PatternType::Literal, name)
+                }),
+            )
+            .await
+            .unwrap();
+        assert!(warns(&standby.create_mirror(MIRROR, config).await.unwrap().notes));
+        sleep(Duration::from_secs(20)).await;
+        assert!(warns(&status(&standby).await.unwrap().notes));
+
+        standby.set_security_mode(SecurityMode::Enforce).await.unwrap();
+        sleep(Duration::from_secs(20)).await;
+        assert!(!warns(&status(&standby).await.unwrap().notes));
     });
 }
 

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from harness import wait_until
+from harness.kafka import KafkaCluster
 from interop.kafka import features, history, protocol
 from interop.kafka.clients import NAMES, Client
 
@@ -40,5 +41,7 @@ def test_load_survives_kills(outcomes, case):
 
 
 @pytest.mark.parametrize("step", protocol.WITH_RESTARTS)
-def test_restart(cluster, step):
-    step(cluster)
+def test_restart(step):
+    # Leaders move back some seconds after a kill, and librdkafka does not retry an OffsetFetch that meets the move.
+    with KafkaCluster() as cluster:
+        step(cluster)

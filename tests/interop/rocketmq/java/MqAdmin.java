@@ -190,7 +190,7 @@ public class MqAdmin extends Tools {
         awaitCount(received, 1);
         String id = consumer.buildMQClientId();
 
-        shows(mqadmin("consumerConnection -g %s", topic), "^" + id + " 127.0.0.1:\\d+ JAVA V5_5_0", "^" + topic + " \\*", "CONSUME_PASSIVELY");
+        shows(mqadmin("consumerConnection -g %s", topic), "^" + id + " 127.0.0.1:\\d+ JAVA V5_5_1", "^" + topic + " \\*", "CONSUME_PASSIVELY");
         shows(mqadmin("consumerStatus -g %s -i %s -s", topic, id), "^consumerGroup : " + topic, "#Consumer Offset#", "#Consumer jstack#");
         shows(attempt("consumerStatus -g %s -i nobody", topic), "not online");
         shows(mqadmin("queryMsgById -t %s -i %s -g %1$s -d %s", topic, local(sent.getOffsetMsgId()), id), "CR_SUCCESS");
@@ -198,7 +198,7 @@ public class MqAdmin extends Tools {
 
         // A producer is known from its next heartbeat on.
         String producerId = producer.buildMQClientId();
-        shows(eventually("^0001 ", "producerConnection -g %s -t %1$s", topic), "^\\d+ " + producerId + " 127.0.0.1:\\d+ JAVA V5_5_0");
+        shows(eventually("^0001 ", "producerConnection -g %s -t %1$s", topic), "^\\d+ " + producerId + " 127.0.0.1:\\d+ JAVA V5_5_1");
         shows(mqadmin("producer -b %s", brokerAddress), "^producer group \\(" + topic + "\\) instance : clientId=" + producerId);
         producer.shutdown();
         eventually("DESC: .*producer group", "producerConnection -g %s -t %1$s", topic);

@@ -1,6 +1,7 @@
 """Cases of the package `rocketmq`, which contains RocketMQ's C++ client (Remoting)."""
 
 import os
+import threading
 import time
 
 from case_runner import await_count, repeat, report, run
@@ -8,13 +9,16 @@ from rocketmq.client import Message, Producer, PullConsumer, PushConsumer, RecvM
 
 # A client ends when Python collects it.
 CLIENTS = []
+# Clients that start at the same time can end up without the addresses of the name servers.
+STARTING = threading.Lock()
 
 
 def start(client):
     client.set_namesrv_addr(os.environ["NAME_SERVERS"])
     if "ACCESS_KEY" in os.environ:
         client.set_session_credentials(os.environ["ACCESS_KEY"], os.environ["SECRET_KEY"], "ALIYUN")
-    client.start()
+    with STARTING:
+        client.start()
     CLIENTS.append(client)
     return client
 

@@ -28,7 +28,7 @@ def words(text: str) -> list[str]:
     return text.split()
 
 
-LIST, HOST_NAMES, BALANCER = "List", "List of host names", "Load balancer"
+LIST, BALANCER = "List", "Load balancer"
 EVERYTHING = ["transaction", "request_reply"]
 JAVA_REMOTING = words("""
     sync async one_way batch compressed auto_create namespace delay transaction check_back request_reply long_poll
@@ -54,7 +54,7 @@ REMOTING_CLIENTS = {
 }
 GRPC_CLIENTS = {
     "java-grpc": Row("rocketmq-client-java", "5.2.2", "Java", LIST, JAVA_GRPC, ["transaction"]),
-    "go-grpc": Row("rocketmq-clients/golang", "5.1.4", "Go", HOST_NAMES, [*GRPC, "priority"], ["transaction"]),
+    "go-grpc": Row("rocketmq-clients/golang", "5.1.4", "Go", BALANCER, [*GRPC, "priority"], ["transaction"]),
     "python-grpc": Row("rocketmq-python-client", "5.1.2", "Python", LIST, [*GRPC, "priority"], ["transaction"]),
     "node": Row("rocketmq-client-nodejs", "1.0.8", "Node.js", BALANCER, GRPC, ["transaction"]),
     "rust-grpc": Row("rocketmq", "5.0.0", "Rust", LIST, RUST_GRPC, ["transaction"]),

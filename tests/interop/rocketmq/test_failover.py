@@ -6,7 +6,7 @@ import pytest
 
 from harness.balancer import balancer
 from interop.failover import Service, kill_each_node
-from interop.matrix import BALANCER, GRPC_CLIENTS, HOST_NAMES, LIST, ROCKETMQ_CLIENTS
+from interop.matrix import BALANCER, GRPC_CLIENTS, LIST, ROCKETMQ_CLIENTS
 from interop.rocketmq.brokers import Broker
 from interop.rocketmq.programs import install
 from interop.steps import steady_cluster
@@ -21,11 +21,7 @@ def services(request):
     clients = {name: install(name) for name in names}
     with steady_cluster(3) as cluster, ExitStack() as running:
         broker, addresses, services = Broker.of(cluster), cluster.addresses("rocketmq_grpc"), {}
-        endpoints = {
-            LIST: ";".join(addresses),
-            HOST_NAMES: ";".join(addresses).replace("127.0.0.1", "localhost"),
-            BALANCER: running.enter_context(balancer(addresses)),
-        }
+        endpoints = {LIST: ";".join(addresses), BALANCER: running.enter_context(balancer(addresses))}
         for name, client in clients.items():
             for suffix, message_type in TOPICS.items():
                 broker.create_topic(f"{name}-{suffix}", 2, message_type)

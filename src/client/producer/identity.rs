@@ -8,9 +8,6 @@ use highwater_protocol::types::TopicName;
 use std::{collections::BTreeSet, sync::Arc};
 use tokio::sync::OnceCell;
 
-/// The number of topics after which further ones get a new id, so that the earlier names can be forgotten.
-const TOPICS_MAX: usize = 10_000;
-
 #[derive(Default)]
 pub(super) struct SharedIdentity {
     /// The id, which is requested when it is first needed.
@@ -20,12 +17,47 @@ pub(super) struct SharedIdentity {
 }
 
 impl SharedIdentity {
-    /// Returns the identity for a new window, given whether it is the only one of its topic's id.
-    pub(super) fn for_window(&mut self, topic: &TopicName, is_first: bool) -> Arc<OnceCell<ProducerIdentity>> {
-        if is_first && (self.topics.contains(topic) || self.topics.len() >= TOPICS_MAX) {
+    /// Returns the identity for a new window, given whether it is the only one of its topic's id, and the number of
+    /// other windows that the producer has.
+    pub(super) fn for_window(
+        &mut self,
+        topic: &TopicName,
+        is_first: bool,
+        windows: usize,
+    ) -> Arc<OnceCell<ProducerIdentity>> {
+        // The names of deleted topics can only be forgotten together with the id.
+        let is_mostly_deleted = self.topics.len() > 2 * windows;
+        if is_first && (self.topics.contains(topic) || is_mostly_deleted) {
             *self = Self::default();
         }
         self.topics.insert(topic.clone());
         self.identity.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn topic(number: usize) -> TopicName {
+        format!("topic-{number}").parse().unwrap()
+    }
+
+    #[test]
+    fn names_of_deleted_topics_are_forgotten_with_their_id() {
+        let mut shared = SharedIdentity::default();
+        let first = shared.for_window(&topic(0), true, 0);
+        for number in 1..1_000 {
+            shared.for_window(&topic(number), true, 3);
+            assert!(shared.topics.len() <= 7, "{} names after {number} topics", shared.topics.len());
+        }
+        assert!(!Arc::ptr_eq(&first, &shared.for_window(&topic(0), true, 3)));
+    }
+
+    #[test]
+    fn topics_that_remain_share_one_id() {
+        let mut shared = SharedIdentity::default();
+        let first = shared.for_window(&topic(0), true, 0);
+        assert!((1..1_000).all(|number| Arc::ptr_eq(&first, &shared.for_window(&topic(number), true, number))));
     }
 }

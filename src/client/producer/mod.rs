@@ -459,13 +459,14 @@ impl ProducerState {
             self.next_sweep_len.store(buffers.len() + buffers.len() / 16, Relaxed);
         }
 
+        let windows = buffers.len();
         let buffer = buffers.entry(key).or_insert_with(|| {
             let destination = Arc::new(Destination { topic: topic.clone(), partition });
             let window = SendWindow::new(self.settings.clone(), destination.clone(), self.unreported.clone());
             let wake = window.wake_signal();
             let window = Mutex::new(window);
             let buffer = Arc::new(PartitionBuffer { destination, window, wake, closing: AtomicBool::new(false) });
-            let identity = self.identity.lock().for_window(&topic.name, is_new_topic);
+            let identity = self.identity.lock().for_window(&topic.name, is_new_topic, windows);
             let sender = PartitionSender::new(buffer.clone(), self.client.clone(), identity, self.ack);
             self.client.host.spawn(Box::pin(sender.run()));
             buffer

@@ -22,7 +22,11 @@ const RETRY_WINDOW: Duration = Duration::from_secs(300);
 
 /// The lowest sequence that each producer has sent on a connection since its last acknowledgement.
 #[derive(Default)]
-pub(in crate::kafka) struct SequenceTracker(BTreeMap<(TopicPartition, ProducerId, u16), LowestSequence>);
+pub(in crate::kafka) struct SequenceTracker {
+    lowest: BTreeMap<(TopicPartition, ProducerId, u16), LowestSequence>,
+    /// Time at which the entries that have exceeded [`RETRY_WINDOW`] are next removed.
+    next_sweep: Option<Instant>,
+}
 
 #[derive(Clone, Copy)]
 struct LowestSequence {
@@ -42,12 +46,16 @@ impl SequenceTracker {
         Producer { id, epoch, sequence }: Producer,
         now: Instant,
     ) -> bool {
-        if self.0.len() > ENTRIES_MAX {
-            self.0.clear();
+        if self.next_sweep.is_none_or(|due| now >= due) {
+            self.lowest.retain(|_, lowest| now <= lowest.arrived_at + RETRY_WINDOW);
+            self.next_sweep = Some(now + RETRY_WINDOW);
+        }
+        if self.lowest.len() > ENTRIES_MAX {
+            self.lowest.clear();
         }
 
         let new = LowestSequence { sequence, was_unknown: false, arrived_at: now };
-        let lowest = self.0.entry((partition, id, epoch)).or_insert(new);
+        let lowest = self.lowest.entry((partition, id, epoch)).or_insert(new);
         if sequence < lowest.sequence || now > lowest.arrived_at + RETRY_WINDOW {
             *lowest = new;
         } else if sequence == lowest.sequence {
@@ -62,13 +70,13 @@ impl SequenceTracker {
         partition: TopicPartition,
         Producer { id, epoch, sequence }: Producer,
     ) -> bool {
-        let Some(lowest) = self.0.get_mut(&(partition, id, epoch)) else { return false };
+        let Some(lowest) = self.lowest.get_mut(&(partition, id, epoch)) else { return false };
         lowest.was_unknown |= lowest.sequence == sequence;
         lowest.sequence < sequence
     }
 
     pub(super) fn record_ack(&mut self, partition: TopicPartition, producer: Producer) {
-        self.0.remove(&(partition, producer.id, producer.epoch));
+        self.lowest.remove(&(partition, producer.id, producer.epoch));
     }
 }
 
@@ -89,6 +97,18 @@ mod tests {
             sequences.record_unknown_producer(partition, batch(100));
             assert_eq!(sequences.record_arrival(partition, batch(100), later), resumes);
         }
+    }
+
+    #[test]
+    fn producers_whose_last_batch_was_rejected_are_forgotten() {
+        let partition = TopicPartition { topic: TopicId([1; 16]), partition: 0 };
+        let mut now = highwater_protocol::clock::now();
+        let mut sequences = SequenceTracker::default();
+        for id in 0..1_000 {
+            now += RETRY_WINDOW / 10;
+            sequences.record_arrival(partition, Producer { id: ProducerId(id), epoch: 0, sequence: 0 }, now);
+        }
+        assert!((10..=21).contains(&sequences.lowest.len()), "{} entries", sequences.lowest.len());
     }
 
     #[test]

@@ -70,6 +70,8 @@ pub use admin::{
 };
 #[doc(hidden)]
 pub use admin::{GroupCoordinator, StateCopier};
+#[doc(hidden)]
+pub use backup::LetterRenaming;
 pub use backup::{
     BackupError, BackupProgress, BackupStage, BackupSummary, EncryptionKeys, InvalidKeyFile, RestoreOptions,
     SecurityBackupSummary, TopicSummary, verify_backup, verify_encrypted_backup,

@@ -26,6 +26,7 @@ mod writer;
 pub use error::BackupError;
 pub use keys::{EncryptionKeys, InvalidKeyFile};
 pub(super) use leader::Leader;
+pub use letters::LetterRenaming;
 pub use reader::{verify_backup, verify_encrypted_backup};
 pub use restore::RestoreOptions;
 pub use security::SecurityBackupSummary;

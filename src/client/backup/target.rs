@@ -90,7 +90,7 @@ impl Admin {
                 *dead_letter = options.rename(backup, dead_letter)?;
             }
             let replication_factor = options.replication_factor.unwrap_or(saved.replication_factor);
-            let letter_renaming = LetterRenaming::new(saved, &names);
+            let letter_renaming = LetterRenaming::new(&saved.name, &saved.settings, &names);
             let rename_source = |(name, value): (&String, &String)| match copy_source(name).and_then(|it| names.get(it))
             {
                 Some(source) => Setting::CopyOf(source).entry(),

@@ -16,7 +16,7 @@ use crate::simulated::*;
 use anyhow::{Context as _, Result, ensure};
 use highwater::{
     Client, GroupName, NewQueue, NewTopic, NodeId, Position, Record, TopicName,
-    client::PartitionStorage,
+    client::{MirrorConfig, PartitionStorage},
     config::Config,
     testing::{
         TestCluster,
@@ -259,6 +259,14 @@ impl World {
     /// Starts another cluster with the same bucket.
     async fn second(&self) -> Self {
         Self::after(&self.cluster).await
+    }
+
+    /// Starts another cluster, and lets it copy `orders`.
+    async fn mirror(&self) -> Result<Self> {
+        let second = self.second().await;
+        second.client.admin().create_mirror("dr", MirrorConfig::new(self.cluster.url(), ["orders"])).await?;
+        sleep(secs(10)).await;
+        Ok(second)
     }
 
     async fn after(first: &TestCluster) -> Self {

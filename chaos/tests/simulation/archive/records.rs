@@ -11,6 +11,7 @@ tests! {
     3: compacted_topic_moves_to_the_bucket_and_back,
     1: jobs_and_scheduled_records_are_delivered_from_the_bucket,
     1: dead_letters_stay_tiered_after_their_topic_is_deleted,
+    1: dead_letters_that_are_restored_under_another_name_belong_to_the_copy,
     1: mirror_copies_archived_records_and_decides_on_its_own_tiering,
 }
 
@@ -196,12 +197,37 @@ pub(crate) async fn dead_letters_stay_tiered_after_their_topic_is_deleted(world:
     Ok(())
 }
 
+async fn dead_letters_that_are_restored_under_another_name_belong_to_the_copy(world: World) -> Result<()> {
+    let [dead, restored] = ["orders.billing.dead", "copy.billing.dead"].map(TopicName::from_static);
+    let (admin, id) = (world.client.admin(), world.cluster_id());
+    world.upload_rarely().await;
+    world.create(tiered(ORDERS)).await?;
+    admin.ensure_queue(NewQueue::new(BILLING, [ORDERS])).await?;
+    // The first letters fill an object, and the others stay in packs.
+    world.produce(0..30).await?;
+    let mut jobs = world.client.worker(BILLING).topics([ORDERS]).concurrency(1).jobs().await?;
+    for _ in 0..30 {
+        jobs.next().await.context("the worker has stopped")??.fail(highwater::Failure::dead("invalid")).await?;
+    }
+    jobs.close().await;
+    sleep(TWO_SWEEPS).await;
+    let storage = world.storage(&dead).await?;
+    ensure!((1..30).contains(&storage[0].local_start), "{storage:?}");
+
+    admin.restore_archived_topic(id, &ORDERS, &COPY, |_| ()).await?;
+    admin.restore_archived_topic(id, &dead, &restored, |_| ()).await?;
+    let mut letters = admin.dead_letters(&COPY, &BILLING).await?;
+    let mut origins = Vec::new();
+    while let Some(page) = letters.next().await? {
+        origins.extend(page.iter().filter_map(|letter| letter.origin()));
+    }
+    ensure!(origins == Vec::from_iter((0..30).map(|offset| (COPY, 0, offset))), "{origins:?}");
+    Ok(())
+}
+
 pub(crate) async fn mirror_copies_archived_records_and_decides_on_its_own_tiering(world: World) -> Result<()> {
     world.archive(0..60).await?;
-    let second = world.second().await;
-    let config = highwater::client::MirrorConfig::new(world.cluster.url(), ["orders"]);
-    second.client.admin().create_mirror("dr", config).await?;
-    sleep(secs(10)).await;
+    let second = world.mirror().await?;
     ensure!(!second.client.admin().describe_archive(&ORDERS).await?.is_tiered);
 
     second.set(&ORDERS, "local.retention.ms", "0").await?;

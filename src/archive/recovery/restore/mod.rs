@@ -27,6 +27,7 @@ use crate::{
 use highwater_broker::controller::machine::{
     AlterGroupSettings, AlterTopic, ChangeSecurity, Command, CreateTopic, Topic,
 };
+use highwater_client::LetterRenaming;
 use highwater_protocol::{
     api::{ArchivedCluster, ClusterRestore, ClusterState, ErrorCode, Refused, TopicState},
     clock, construct,
@@ -130,7 +131,8 @@ pub(super) async fn cluster(
     let (catalog, mut saved) = load(service, source).await?;
     let unfinished = unfinished_topics(service, source, &saved)?;
     claim().await?;
-    let restore = Restore { service, source, mark: source, catalog: &catalog, report, unfinished, original: None };
+    let restore =
+        Restore { service, source, mark: source, catalog: &catalog, report, unfinished, original: None, letters: None };
     restore.prepare(&mut saved);
     restore.note(
         "these clusters continue the same one, and may have newer records",
@@ -232,6 +234,8 @@ struct Restore<'a> {
     mark: u64,
     /// The id of the original, if a single topic is copied.
     original: Option<TopicId>,
+    /// Present if that is a dead-letter topic, and gets another name.
+    letters: Option<LetterRenaming>,
 }
 
 impl Restore<'_> {

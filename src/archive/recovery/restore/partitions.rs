@@ -4,7 +4,7 @@ use super::{CONCURRENT_REQUESTS_MAX, Restore, retry};
 use crate::{
     BucketError,
     bucket::if_readable,
-    format::{names::Folder, records::limit_epoch},
+    format::names::Folder,
     inventory::{self, Stored, clusters_of},
     lists::{self, Expanded},
     recovery::{
@@ -162,7 +162,7 @@ impl Restore<'_> {
     async fn restore_partition(&self, plan: &Plan<'_>, tail: Option<WantedTail>) -> Result<RecoveryPoint, Refused> {
         let (bucket, saved, target) = (self.service.bucket(), &plan.saved, plan.target);
         let (mut tail, gaps) = tail.map(|tail| (tail.contents, tail.gaps)).unwrap_or_default();
-        tail.batches.iter_mut().for_each(|timed| limit_epoch(timed, 0));
+        tail.batches = self.adapt_batches(tail.batches).await;
         let mut point = RecoveryPoint::empty(plan.topic.name.clone(), target.partition);
         // The source may have saved more since an earlier attempt finished the topic, so a take-over cannot rely on it.
         point.topic_id = self.unfinished.contains(&target.topic).then_some(saved.partition.topic);

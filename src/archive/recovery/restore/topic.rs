@@ -12,8 +12,12 @@ use crate::{
 use futures_util::{StreamExt as _, stream};
 use highwater_broker::partition::{
     archive::ObjectContents,
-    machine::archive::{ArchiveStep, Object},
+    machine::{
+        archive::{ArchiveStep, Object},
+        compaction::TimedBatch,
+    },
 };
+use highwater_client::LetterRenaming;
 use highwater_protocol::{
     api::{ClusterRestore, Refused},
     types::{
@@ -68,14 +72,23 @@ pub(crate) async fn topic(
         Some(unfinished) if mark_of(unfinished) == Some(mark) => unfinished.id,
         Some(_) => return Err(refusal(format!("topic {name} exists; choose another name with --as"))),
     };
+    let letters = LetterRenaming::new(original, topic.settings.as_slice(), &[(original.clone(), name.clone())].into());
     topic.name = name.clone();
     // The original may have followed the settings of another topic.
     topic.settings.retain(|(setting, _)| setting != REMOTE_STORAGE_ENABLE);
     topic.settings.push((REMOTE_STORAGE_ENABLE.into(), "true".into()));
 
     let original_id = Some(std::mem::replace(&mut topic.id, id));
-    let restore =
-        Restore { service, source, mark, catalog: &catalog, report, unfinished: [id].into(), original: original_id };
+    let restore = Restore {
+        service,
+        source,
+        mark,
+        catalog: &catalog,
+        report,
+        unfinished: [id].into(),
+        original: original_id,
+        letters,
+    };
     restore.prepare(&mut saved);
     let prefix = format!("{original}.");
     restore.note(
@@ -110,6 +123,18 @@ impl Restore<'_> {
         Ok(())
     }
 
+    /// Resets the leader epochs of the original's batches, and has its dead letters name the restored topic.
+    pub(super) async fn adapt_batches(&self, mut batches: Vec<TimedBatch>) -> Vec<TimedBatch> {
+        batches.iter_mut().for_each(|timed| limit_epoch(timed, 0));
+        let Some(letters) = self.letters.clone() else { return batches };
+        let rename = move |timed: TimedBatch| {
+            // Nothing reads letters from a batch that cannot be decoded.
+            let parts = letters.rename_batch(&timed.batch).unwrap_or_else(|_| vec![timed.batch.clone()]);
+            parts.into_iter().map(move |batch| TimedBatch { batch, ..timed })
+        };
+        self.service.bucket().env().compute(move || batches.into_iter().flat_map(rename).collect()).await
+    }
+
     /// Copies an object, or what can be salvaged of it.
     async fn copy_object(
         &self,
@@ -134,7 +159,7 @@ impl Restore<'_> {
         };
 
         (contents.offsets, contents.has_tombstones) = (start..id.end, has_tombstones);
-        contents.batches.iter_mut().for_each(|timed| limit_epoch(timed, 0));
+        contents.batches = self.adapt_batches(contents.batches).await;
         Ok(Object { compacted_ms, is_partial, ..self.service.bucket().upload(target, 0, contents).await?.object })
     }
 }

@@ -55,14 +55,21 @@ async fn describe(service: &Service, cluster: u64, seen: &SeenTopics) -> Result<
     let catalog = bucket.catalog(old, clock::now()).await?;
     // The fork must be reported even if its topics cannot be read.
     let mut names = BTreeSet::from_iter(lost_topics(&metadata, &catalog, seen).unwrap_or_default());
-    let topics = catalog.topics().unwrap_or_default().into_iter();
-    names.extend(topics.filter(|topic| diverged.contains(&halves(topic.id))).map(|topic| topic.name));
+    let topics = catalog.topics().unwrap_or_default();
+    names.extend(topics.iter().filter(|topic| diverged.contains(&halves(topic.id))).map(|topic| topic.name.clone()));
     let names = recovery::list(names).map_or_else(String::new, |names| format!(", including records of {names},"));
+
+    // Only tiered partitions compare themselves with the bucket.
+    let untiered = topics.iter().filter(|topic| topic.is_tiered && metadata.tiering_of(topic.id).is_none());
+    let untiered =
+        recovery::list(untiered.filter_map(|topic| metadata.topic(topic.id).and(metadata.name_of(topic.id))))
+            .map(|names| format!("tier these topics again, since they may lack records too: {names}; "))
+            .unwrap_or_default();
 
     Ok(Some(format!(
         "the bucket had a later state of this cluster, which now continues under the id {cluster:016x}, and deletes \
-         nothing below {old:016x}; copy what it lacks{names} with `highwater archive restore {old:016x} --topic TOPIC \
-         --as NAME`{others}; then run `highwater archive take-over {old:016x} --discard-newer`"
+         nothing below {old:016x}; {untiered}copy what it lacks{names} with `highwater archive restore {old:016x} \
+         --topic TOPIC --as NAME`{others}; then run `highwater archive take-over {old:016x} --discard-newer`"
     )))
 }
 

@@ -42,6 +42,15 @@ pub(super) enum Location {
     Dirty(u64),
 }
 
+/// Lowers the leader epochs of batches to those in the partition's history, against which readers check their positions.
+/// They are higher in records that were taken back from the bucket.
+fn limit_epochs(machine: &PartitionMachine, mut batches: Vec<ServedBatch>) -> Vec<ServedBatch> {
+    for batch in &mut batches {
+        batch.limit_epoch(machine.epoch_of(batch.end_offset - 1).unwrap_or(u64::MAX));
+    }
+    batches
+}
+
 impl Handle {
     /// Returns the offset below which the log is compacted, and so may have gaps; 0 if no part of it is.
     pub fn compacted_end(&self) -> u64 {
@@ -107,6 +116,9 @@ impl Handle {
         let stored = self.read_timed(offset, bytes_max).await?.into_iter();
         let stored = stored.map(|timed| ServedBatch::new(timed.batch, timed.appended_ms));
         let mut served = serve::take_within(stored.take_while(|batch| batch.end_offset <= end), bytes_max);
+        if offset < self.evicted_end() {
+            served = self.inspect(move |machine| limit_epochs(machine, served)).await?;
+        }
         // A repair has dropped the last chunks, or a restored log ends in a gap.
         let gap_end = self.compacted_end().max(self.evicted_end());
         if served.is_empty() && (offset + 1..=end).contains(&gap_end) {

@@ -8,7 +8,7 @@ use crate::{
     Broker,
     controller::machine::{LinkState, Metadata, Settings},
     partition::{
-        Handle, Role,
+        FetchError, Handle, Role,
         machine::{MirrorRole, PartitionMachine},
     },
     security::auth::Resource,
@@ -162,12 +162,20 @@ impl Broker {
         }
 
         let compare = async |handle: &Handle| {
-            let (metadata, position) = (self.controller.metadata(), position.clone());
-            handle
-                .inspect(move |machine| compare(machine, &metadata, &position))
-                .await
-                .map_err(|it| it.to_error_response())
+            let (metadata, own) = (self.controller.metadata(), position.clone());
+            let mut compared = handle.inspect(move |machine| compare(machine, &metadata, &own)).await?;
+            // The history lacks the epochs of records that a repair has taken back from the bucket.
+            if compared
+                .divergence
+                .as_ref()
+                .is_some_and(|found| found.epoch.is_some() && position.offset <= found.offset)
+                && handle.archived_epoch_before(position.offset).await? >= position.epoch
+            {
+                compared.divergence = None;
+            }
+            Ok(compared)
         };
+        let compare = async |handle| compare(handle).await.map_err(|error: FetchError| error.to_error_response());
         let mut compared = compare(&handle).await?;
         if compared.divergence.is_some() {
             // A deposed leader lacks records that the mirror has from its successor.

@@ -1,7 +1,7 @@
 //! The handle's part in mirroring: the published state, and the submission of `machine::mirror`'s command.
 
 use super::{
-    Handle, ProduceError, RestoreStep, Unavailable,
+    FetchError, Handle, ProduceError, RestoreStep, Unavailable,
     machine::{MirrorProgress, MirrorRole, MirrorStep},
 };
 use crate::{
@@ -54,6 +54,13 @@ impl Handle {
         let (key, value) = (record.key.unwrap_or_default(), record.value.unwrap_or_default());
         let fields = [&record.timestamp.to_be_bytes()[..], &key, &value];
         (record.offset == offset && !batch.is_gap_marker()).then(|| fields.into_iter().fold(0, crc32c::crc32c_append))
+    }
+
+    /// Returns the leader epoch that the bucket has for the record before `end`, if that is evicted.
+    pub(crate) async fn archived_epoch_before(&self, end: u64) -> Result<Option<u64>, FetchError> {
+        let Some(offset) = end.checked_sub(1).filter(|offset| *offset < self.evicted_end()) else { return Ok(None) };
+        let batches = self.read_timed(offset, 0).await?;
+        Ok(batches.first().and_then(|timed| timed.batch.header().partition_leader_epoch.try_into().ok()))
     }
 
     /// Makes the frozen queues of a mirror deliver all of its records again after a promotion.

@@ -62,6 +62,15 @@ impl ServedBatch {
         Self { base_offset: offsets.start, end_offset: offsets.end, max_timestamp, appended_ms, prefix, rest }
     }
 
+    /// Lowers the leader epoch, which is the end of the prefix.
+    pub(crate) fn limit_epoch(&mut self, epoch_max: u64) {
+        if let (Some((start, epoch)), Ok(epoch_max)) = (self.prefix.split_last_chunk(), i32::try_from(epoch_max))
+            && i32::from_be_bytes(*epoch) > epoch_max
+        {
+            self.prefix = [start, &epoch_max.to_be_bytes()].concat().into();
+        }
+    }
+
     /// Whether this is a [`gap_marker`].
     pub(super) fn ends_lost_records(&self) -> bool {
         self.appended_ms == u64::MAX && self.header().is_some_and(|header| header.is_control())

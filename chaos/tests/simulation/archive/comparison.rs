@@ -10,6 +10,9 @@ tests! {
     1: older_disks_take_back_a_later_round_of_compaction,
     1: older_disks_with_new_records_keep_both_histories_until_one_is_discarded,
     1: topic_that_older_disks_lack_is_kept_and_can_be_restored,
+    1: topic_that_is_not_tiered_on_older_disks_is_named_and_takes_its_records_back,
+    3: new_mirror_copies_records_that_were_taken_back,
+    3: mirror_continues_after_a_repair_from_the_bucket,
     3: fork_stays_reported_when_the_controller_moves,
     3: only_survivor_archives_after_a_repair_that_forks,
     1: topic_deleted_just_before_a_crash_causes_no_fork,
@@ -42,6 +45,17 @@ async fn lose_replica(world: &World) -> Result<highwater::client::RepairPlan> {
 
 fn controller_leader(world: &World) -> Result<NodeId> {
     world.cluster.node(NodeId(1)).and_then(|node| node.controller().leader()).context("the controller has no leader")
+}
+
+/// Raises the leader epoch of `orders` by at least `times`.
+async fn replace_leader(world: &World, times: u32) {
+    for _ in 0..times {
+        let leader = world.cluster.leader(&ORDERS, 0).await;
+        world.cluster.kill(leader);
+        sleep(secs(5)).await;
+        world.cluster.start(leader).await;
+        sleep(TWO_ROUNDS).await;
+    }
 }
 
 /// Damages the first copy of these records in the WAL of a single node.
@@ -192,6 +206,59 @@ async fn topic_that_older_disks_lack_is_kept_and_can_be_restored(mut world: Worl
     world.wait_for_problem("including records of orders").await?;
     world.client.admin().restore_archived_topic(old, &ORDERS, &ORDERS, |_| ()).await?;
     world.expect(0..40).await
+}
+
+async fn topic_that_is_not_tiered_on_older_disks_is_named_and_takes_its_records_back(mut world: World) -> Result<()> {
+    world.create(tiered(COPY)).await?;
+    world.create(NewTopic::new(ORDERS).partitions(1)).await?;
+    world.produce(0..2).await?;
+    sleep(TWO_ROUNDS).await;
+    let disks = world.snapshot();
+    world.set(&ORDERS, TIERED, "true").await?;
+    world.produce(2..4).await?;
+    sleep(TWO_SWEEPS).await;
+
+    world.return_to(&disks).await;
+    world.wait_for_problem("tier these topics again, since they may lack records too: orders").await?;
+    world.set(&ORDERS, TIERED, "true").await?;
+    sleep(TWO_SWEEPS).await;
+    let problems = world.problems().await;
+    ensure!(!problems.concat().contains("orders"), "{problems:?}");
+    world.expect(0..4).await
+}
+
+async fn new_mirror_copies_records_that_were_taken_back(mut world: World) -> Result<()> {
+    world.archive(0..2).await?;
+    let disks = world.snapshot();
+    // The lost records have a higher epoch than those that will follow them, and fill objects, which no merge rewrites.
+    replace_leader(&world, 4).await;
+    world.produce(2..70).await?;
+    sleep(TWO_SWEEPS).await;
+    world.return_to(&disks).await;
+    sleep(TWO_SWEEPS).await;
+    world.produce(70..72).await?;
+    replace_leader(&world, 4).await;
+
+    let standby = world.mirror().await?;
+    // A new follower continues from the highest epoch that was copied.
+    replace_leader(&standby, 1).await;
+    world.produce(72..74).await?;
+    sleep(secs(10)).await;
+    standby.expect(0..74).await
+}
+
+async fn mirror_continues_after_a_repair_from_the_bucket(world: World) -> Result<()> {
+    world.create(tiered(ORDERS).replication_factor(1)).await?;
+    world.produce(0..10).await?;
+    world.wait_until_evicted(&ORDERS).await?;
+    let standby = world.mirror().await?;
+
+    let plan = lose_replica(&world).await?;
+    world.client.admin().repair(&plan, WithoutSurvivor::ContinueEmpty).await?;
+    sleep(secs(30)).await;
+    world.produce(10..12).await?;
+    sleep(secs(30)).await;
+    standby.expect(0..12).await
 }
 
 async fn fork_stays_reported_when_the_controller_moves(mut world: World) -> Result<()> {

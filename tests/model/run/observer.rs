@@ -16,7 +16,7 @@ use crate::{
         reading::check_records,
         record::{Protocol, Stored},
     },
-    testbed::Call,
+    testbed::{Call, Testbed},
 };
 use anyhow::{Context as _, Result, bail};
 use highwater_protocol::{
@@ -103,6 +103,23 @@ impl Observer {
         let committed = self.logs(&transactional, IsolationLevel::Committed).await?;
         let logs = self.logs(&topics, IsolationLevel::Uncommitted).await?;
         Ok(Snapshot { moves, topics, queues, committed, logs })
+    }
+
+    /// Returns a snapshot, and the time at which it was begun. Tries again while leaders change.
+    pub(super) async fn wait_for_snapshot(
+        &mut self,
+        bed: &Testbed,
+        is_transactional: impl Fn(&str) -> bool,
+    ) -> Result<(u64, Snapshot)> {
+        let first_ms = bed.now_ms();
+        loop {
+            let began_ms = bed.now_ms();
+            match self.snapshot(&is_transactional).await {
+                Ok(snapshot) => return Ok((began_ms, snapshot)),
+                Err(refused) if began_ms - first_ms > 4 * SOON_MS => return Err(unreadable(refused)),
+                Err(_) => sleep(Duration::from_millis(50)).await,
+            }
+        }
     }
 
     pub(super) async fn topics(&mut self) -> Result<Vec<TopicMetadata>, Refused> {
@@ -328,16 +345,8 @@ impl Run {
     /// Returns a snapshot, and the time at which it was begun.
     pub(super) async fn read_cluster(&mut self) -> Result<(u64, Snapshot)> {
         self.bed.wait_for_metadata().await;
-        let first_ms = self.bed.now_ms();
         let transactional = self.model.topics_with_hidden_records();
-        loop {
-            let began_ms = self.bed.now_ms();
-            match self.observer.snapshot(|name| transactional.iter().any(|own| own == name)).await {
-                Ok(snapshot) => return Ok((began_ms, snapshot)),
-                Err(refused) if began_ms - first_ms > 4 * SOON_MS => bail!("the cluster cannot be read: {refused:?}"),
-                Err(_) => sleep(Duration::from_millis(50)).await,
-            }
-        }
+        self.observer.wait_for_snapshot(&self.bed, |name| transactional.iter().any(|own| own == name)).await
     }
 
     async fn observe_logs(&mut self) -> Result<Snapshot> {

@@ -3,7 +3,7 @@
 use super::{super::Run, Mirror, NAME};
 use crate::{
     clients::native::convert::parse,
-    run::observer::unreadable,
+    run::observer::{Snapshot, unreadable},
     script::GROUPS,
     spec::{
         DAY, HOUR, SECOND,
@@ -108,7 +108,7 @@ impl Run {
         for group in GROUPS {
             offsets.extend(standby.observer.group(group, &topics).await.map_err(unreadable)?);
         }
-        let logs = standby.observer.snapshot(|_| true).await.map_err(unreadable)?.logs;
+        let (_, Snapshot { logs, .. }) = standby.observer.wait_for_snapshot(&standby.bed, |_| true).await?;
         for ((topic, number), (offset, _)) in offsets {
             let end = logs[&topic].logs[number as usize].end;
             ensure!(offset <= end, "a group would skip the records {end}..{offset} of {topic}/{number}");

@@ -136,7 +136,8 @@ impl Run {
         ensure!(plan.blockers.is_empty(), "the failover is refused");
         self.observe().await?;
 
-        let copy = self.mirror().standby.observer.snapshot(|_| true).await.map_err(unreadable)?;
+        let standby = &mut self.mirror().standby;
+        let (_, copy) = standby.observer.wait_for_snapshot(&standby.bed, |_| true).await?;
         for ((topic, number), end) in ends(&plan.topics) {
             let Some(source) = self.model.topics.get(&topic).map(|own| &own.partitions[number as usize]) else {
                 continue;

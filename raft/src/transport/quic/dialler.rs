@@ -13,13 +13,14 @@ use super::{
     writer,
 };
 use crate::transport::{Lane, tls::dns_name};
-use crate::{clock, env::PlacedEndpoint};
+use crate::{BootId, clock, env::PlacedEndpoint};
 use futures_util::{
     future::select_ok,
     stream::{FuturesUnordered, StreamExt as _},
 };
 use highwater_quic::ping;
 use highwater_util::Backoff;
+use parking_lot::Mutex;
 use quinn::{Connection, RecvStream, SendStream};
 use std::{
     net::{IpAddr, SocketAddr},
@@ -68,6 +69,7 @@ pub(super) async fn run(
         lane,
         failed_attempts: AtomicUsize::new(0),
         further_writers: watch::Sender::new(()),
+        narrow_link_to: Mutex::new(None),
     };
     tokio::select! {
         biased;
@@ -90,6 +92,8 @@ struct Dialler {
     failed_attempts: AtomicUsize,
     /// A channel of which each task that writes to a further connection holds a receiver.
     further_writers: watch::Sender<()>,
+    /// The peer's process, if the lane is to have no further connections to it.
+    narrow_link_to: Mutex<Option<BootId>>,
 }
 
 impl Dialler {
@@ -275,7 +279,7 @@ impl Dialler {
                     self.lane().set_last_error(None);
                     tracing::info!(node = %self.link.node, lane = %self.lane, boot = %response.boot, "connected to peer");
                     self.lane().on_outbound_established(response.boot, self.shared.inbox());
-                    self.run_further_connections(connection.remote_address(), index, &response).await
+                    self.run_further_connections(connection, index, &response).await
                 }
                 Err(close) => close,
             }

@@ -142,6 +142,8 @@ pub(super) enum CloseReason {
     LaneLost,
     #[error("a further data connection failed: {reason}")]
     FurtherConnectionFailed { reason: String },
+    #[error("the link is no longer narrow; reconnecting with several data connections")]
+    AddingConnections,
 }
 
 impl CloseReason {
@@ -164,6 +166,7 @@ impl CloseReason {
             CloseReason::Unanswered { .. } => 14,
             CloseReason::LaneLost => 15,
             CloseReason::FurtherConnectionFailed { .. } => 16,
+            CloseReason::AddingConnections => 17,
         })
     }
 

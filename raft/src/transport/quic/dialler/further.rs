@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** a further connection carries messages only after the process that accepted the first has accepted it
 //! too. Until then its messages wait in the outbox. If they are lost, the peer notices by the end of the first.
+//!
+//! On a narrow link, the connections crowd out each other's handshakes and pings, and each failure would start them all
+//! again. After such a failure the lane has only its first connection, until that one shows that the link is wide.
 
 use super::{CONNECT_TIMEOUT, Dialler};
 use crate::{
@@ -13,14 +16,25 @@ use crate::{
 };
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quinn::Connection;
-use std::{future::pending, net::SocketAddr};
-use tokio::time::timeout;
+use std::{future::pending, net::SocketAddr, time::Duration};
+use tokio::time::{sleep, timeout};
+
+/// Bytes per second that show a wide link. One thread sends several times as much.
+const WIDE_LINK_RATE: u64 = 16 << 20;
+
+/// The end of a further connection.
+struct Failure {
+    reason: String,
+    /// Whether the connection failed to join the lane, or its pings failed.
+    suggests_narrow_link: bool,
+}
 
 impl Dialler {
-    /// Runs the connections other than `first`, whose HELLO got `response`, until one of them fails.
+    /// Runs the connections other than `connection`, which has the index `first` and whose HELLO got `response`. Returns
+    /// when the lane has to be dialled again.
     pub(super) async fn run_further_connections(
         &self,
-        remote: SocketAddr,
+        connection: &Connection,
         first: usize,
         response: &HelloResponse,
     ) -> CloseReason {
@@ -30,40 +44,50 @@ impl Dialler {
             return pending().await;
         };
 
+        if *self.narrow_link_to.lock() == Some(response.boot) {
+            tracing::warn!(node = %self.link.node, "using one data connection to peer until its link carries more");
+            outbox.use_only(first);
+            wait_for_wide_link(connection).await;
+            *self.narrow_link_to.lock() = None;
+            return CloseReason::AddingConnections;
+        }
+
+        let remote = connection.remote_address();
         let mut connections = FuturesUnordered::new();
         for index in (0..outbox.placement().connections()).filter(|index| *index != first) {
             connections.push(self.run_further_connection(remote, index, (generation, response.boot)));
         }
-        match connections.next().await {
-            Some(reason) => CloseReason::FurtherConnectionFailed { reason },
-            None => pending().await,
-        }
+        let Some(Failure { reason, suggests_narrow_link }) = connections.next().await else { return pending().await };
+        *self.narrow_link_to.lock() = suggests_narrow_link.then_some(response.boot);
+        CloseReason::FurtherConnectionFailed { reason }
     }
 
-    /// Runs one connection from dialling to its end, and returns why it ended.
-    async fn run_further_connection(&self, remote: SocketAddr, index: usize, first: (u64, BootId)) -> String {
-        let connection = match timeout(CONNECT_TIMEOUT, self.handshake(remote, index)).await {
-            Ok(Ok(connection)) => connection,
-            Ok(Err(reason)) => return reason,
-            Err(_) => return format!("timed out connecting to {remote}"),
+    /// Runs one connection from dialling to its end.
+    async fn run_further_connection(&self, remote: SocketAddr, index: usize, first: (u64, BootId)) -> Failure {
+        let handshake = timeout(CONNECT_TIMEOUT, self.handshake(remote, index)).await;
+        let connection = match handshake.unwrap_or_else(|_| Err(format!("timed out connecting to {remote}"))) {
+            Ok(connection) => connection,
+            Err(reason) => return Failure { reason, suggests_narrow_link: true },
         };
         self.lane().join_outbound(&connection);
 
+        let mut has_joined = false;
         let sending = async {
             if let Err(close) = self.join(&connection, first).await {
                 return close;
             }
+            has_joined = true;
             self.spawn_writer(connection.clone(), index);
             pending().await
         };
-        let close = tokio::select! {
+        let (reason, is_unanswered) = tokio::select! {
             biased;
-            error = connection.closed() => return describe_error(&error),
-            close = self.shared.revoked(&connection) => close,
-            close = self.unanswered(&connection) => close,
-            close = sending => close,
+            error = connection.closed() => (describe_error(&error), false),
+            close = self.shared.revoked(&connection) => (close.to_string(), false),
+            close = self.unanswered(&connection) => (close.to_string(), true),
+            close = sending => (close.to_string(), false),
         };
-        close.to_string()
+        Failure { reason, suggests_narrow_link: is_unanswered || !has_joined }
     }
 
     /// Exchanges HELLO for a connection that joins the first, which the process `boot` accepted as `generation`.
@@ -94,5 +118,16 @@ impl Dialler {
             Ok(())
         };
         self.endpoints[index].enter(|| self.shared.env.spawn_critical("peer writer", writing));
+    }
+}
+
+/// Resolves once the connection has sent at [`WIDE_LINK_RATE`] for a second.
+async fn wait_for_wide_link(connection: &Connection) {
+    loop {
+        let before = connection.stats().udp_tx.bytes;
+        sleep(Duration::from_secs(1)).await;
+        if connection.stats().udp_tx.bytes - before >= WIDE_LINK_RATE {
+            return;
+        }
     }
 }

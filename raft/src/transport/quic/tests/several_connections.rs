@@ -1,6 +1,11 @@
-//! Nodes with several runtimes, on loopback sockets.
+//! Nodes with several runtimes.
 
 use super::*;
+use crate::{
+    env::TaskSet,
+    testing::wire::{LinkQuality, Wire},
+};
+use std::net::IpAddr;
 
 const KEYS: u8 = 64;
 
@@ -148,4 +153,53 @@ async fn message_arrives_on_the_runtime_of_its_key() {
         let delivery = timeout(Duration::from_secs(20), deliveries.recv()).await.unwrap();
         assert_eq!(delivery, Some((key, runtime_for_key(key.into(), 4).to_string())));
     }
+}
+
+async fn start_on_wire(wire: &Wire, identity: NodeIdentity, ip: IpAddr) -> TestNode {
+    let env = Env::simulated(identity.node.0.into(), 1_767_225_600_000, TaskSet::default());
+    env.take_sockets_from(wire.join(ip));
+    env.simulate_runtimes(8);
+    let options = Options::new(identity, BootId(1), (ip, 7421).into(), (ip, 7422).into());
+    let network = QuicNetwork::start_on(options, env.clone(), env.simulated_runtimes()).await.unwrap();
+    let (sender, events) = mpsc::unbounded_channel();
+    network.set_inbox(Arc::new(RecordingInbox(sender)));
+    TestNode { network, events }
+}
+
+/// Offers ten messages a second for `seconds`. Returns how many arrived, and how often the data lane was lost.
+async fn offer_load(from: &TestNode, to: &mut TestNode, message_bytes: usize, seconds: u64) -> (usize, usize) {
+    let message = Bytes::from(vec![7; message_bytes]);
+    for key in 0..10 * seconds {
+        let _ = from.network.send(id_of(to), Lane::Data, key, message.clone().into());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+
+    let events = Vec::from_iter(std::iter::from_fn(|| to.events.try_recv().ok()));
+    let messages = events.iter().filter(|event| matches!(event, InboxEvent::Message(..))).count();
+    (messages, events.iter().filter(|event| matches!(event, InboxEvent::Down(_, Lane::Data))).count())
+}
+
+#[tokio::test(start_paused = true)]
+async fn data_lane_keeps_one_connection_on_a_narrow_link_and_gets_all_back_on_a_wide_one() {
+    let test = async {
+        let ca = TestCa::new();
+        let wire = Wire::new(7, LinkQuality { jitter: Duration::ZERO, lost: 0, ..LinkQuality::HEALTHY });
+        let [a_ip, b_ip] = [1, 2].map(|node| IpAddr::from([10, 0, 0, node]));
+        wire.limit_rate(a_ip, b_ip, 256_000);
+        wire.limit_rate(b_ip, a_ip, 256_000);
+        let a = start_on_wire(&wire, ca.identity("prod", 1), a_ip).await;
+        let mut b = start_on_wire(&wire, ca.identity("prod", 2), b_ip).await;
+        a.network.set_peers(vec![b.peer()]);
+        b.network.set_peers(vec![a.peer()]);
+
+        offer_load(&a, &mut b, 2_000, 30).await;
+        let (messages, losses) = offer_load(&a, &mut b, 2_000, 60).await;
+        assert!(messages > 580 && losses == 0, "{messages} messages arrived, and the lane was lost {losses} times");
+        assert_eq!(further_connections(&a, &b)[0].len(), 0);
+
+        wire.remove_rate_limits();
+        offer_load(&a, &mut b, 2 << 20, 4).await;
+        assert_eq!(further_connections(&a, &b)[0].len(), 7);
+    };
+    tokio::task::LocalSet::new().run_until(test).await;
 }

@@ -30,8 +30,8 @@ struct Failure {
 }
 
 impl Dialler {
-    /// Runs the connections other than `connection`, which has the index `first` and whose HELLO got `response`. Returns
-    /// when the lane has to be dialled again.
+    /// Runs the connections other than `connection`, which has the index `first` and whose HELLO got `response`.
+    /// Returns when the lane has to be dialled again.
     pub(super) async fn run_further_connections(
         &self,
         connection: &Connection,

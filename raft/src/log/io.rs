@@ -29,7 +29,12 @@ pub(super) async fn replace_with_temporary(disk: &dyn Disk, directory: &str, pat
 
 /// Writes the temporary file for `path`, without a sync.
 pub(super) async fn write_temporary(disk: &dyn Disk, path: &str, bytes: Bytes) -> io::Result<Arc<dyn File>> {
-    let file = disk.open(&format!("{path}{TEMPORARY_SUFFIX}"), true).await?;
+    write_in_place(disk, &format!("{path}{TEMPORARY_SUFFIX}"), bytes).await
+}
+
+/// Writes a whole file, without a sync. A crash may leave any part of it.
+pub(super) async fn write_in_place(disk: &dyn Disk, path: &str, bytes: Bytes) -> io::Result<Arc<dyn File>> {
+    let file = disk.open(path, true).await?;
     file.set_len(bytes.len() as u64).await?;
     file.write_at(0, &[bytes]).await?;
     Ok(file)

@@ -104,7 +104,11 @@ pub(super) async fn stage(
     lists.extend(added);
     let path = range.segment.table_path(owner);
     let bytes = encode(&path, &lists);
-    staged.replace(context, path, bytes).await
+    // A start ignores the table of a segment without entries, so the first needs no temporary file.
+    match range.entries().is_empty() {
+        true => staged.create(context, &path, bytes).await,
+        false => staged.replace(context, path, bytes).await,
+    }
 }
 
 /// Adds a segment's lists to the index at a start. Writes the table again if it is damaged, or if it has lists of writes

@@ -2,7 +2,7 @@
 
 use super::{
     context::DirectoryContext,
-    io::{TEMPORARY_SUFFIX, is_out_of_space, write_temporary},
+    io::{TEMPORARY_SUFFIX, is_out_of_space, write_in_place},
 };
 use crate::{
     disk::{File, files_limit},
@@ -56,10 +56,16 @@ impl StagedWrites {
         self.directories.insert(path.into());
     }
 
+    /// Writes a file that a crash before the commit may leave incomplete.
+    pub(super) async fn create(&mut self, context: &DirectoryContext, path: &str, bytes: Bytes) -> io::Result<()> {
+        self.files.push(write_in_place(&*context.disk, path, bytes).await?);
+        self.add_directory(path.rsplit_once('/').map_or("", |(directory, _)| directory));
+        Ok(())
+    }
+
     /// Writes a file that replaces the one at `path` atomically.
     pub(super) async fn replace(&mut self, context: &DirectoryContext, path: String, bytes: Bytes) -> io::Result<()> {
-        self.files.push(write_temporary(&*context.disk, &path, bytes).await?);
-        self.add_directory(path.rsplit_once('/').map_or("", |(directory, _)| directory));
+        self.create(context, &format!("{path}{TEMPORARY_SUFFIX}"), bytes).await?;
         self.replaced.push(path);
         Ok(())
     }

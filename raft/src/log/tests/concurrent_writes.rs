@@ -1,9 +1,11 @@
 //! Large frames, and the segments of many groups, whose writes are in progress together.
 
 use super::{
+    super::identity,
     fixture::{Fixture, checkpoint, options, stamp},
     *,
 };
+use crate::testing::disk::{NameChange, Step};
 use futures_util::{FutureExt as _, future::try_join_all};
 use tokio::time::Instant;
 
@@ -98,6 +100,25 @@ async fn many_small_groups_share_syncs_and_save_a_checkpoint_with_every_move() {
         fixture.restart().await;
         assert!(fixture.groups.iter().all(|group| group.shared.state().moved.is_some()));
         assert_eq!(fixture.groups.iter().filter(lacks_checkpoint).count(), 0);
+    })
+    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_write_to_a_segment_renames_no_file() {
+    run_local(async {
+        let mut fixture = Fixture::new(40, 3_000).await;
+        fixture.directory.raise_version(identity::VERSION_WITH_REFERENCE_TABLES).await;
+        fixture.write(1).await;
+
+        fixture.node.disk.keep_journal();
+        let moves: Vec<_> = fixture.groups.iter().map(|group| (group.shared.clone(), u64::MAX)).collect();
+        segment_writer::move_to_segments(&fixture.groups[0].core, &moves).await.unwrap();
+        let is_rename = |step: &Step| matches!(step, Step::Named(NameChange::Rename(..)));
+        assert_eq!(fixture.node.disk.journal().into_iter().filter(is_rename).count(), 0);
+
+        fixture.node.power_loss();
+        assert_eq!(fixture.node.disk.files().iter().filter(|(path, _)| path.ends_with(".refs")).count(), 40);
     })
     .await;
 }

@@ -19,23 +19,25 @@ async fn crowded_world(seed: u64, delay_ms: u64) -> (World, u32) {
     (world, leader)
 }
 
+/// Counts the heartbeats that one of the followers was sent.
+fn heartbeats(world: &World, leader: u32) -> u64 {
+    let stats = world.request_counts.stats(leader, leader % 3 + 1, APPEND);
+    stats.messages - stats.pipelined_appends
+}
+
 async fn assert_slow_appends_cause_no_heartbeats(world: &World, leader: u32) {
-    let heartbeats = || {
-        let stats = world.request_counts.stats(leader, leader % 3 + 1, APPEND);
-        stats.messages - stats.pipelined_appends
-    };
     // The first proposal needs a barrier, since the group was idle.
     world.propose(leader, 0..1);
     world.wait_applied(leader, 1).await;
 
-    let before = heartbeats();
+    let before = heartbeats(world, leader);
     for number in 1..20 {
         world.sleep_ms(300).await;
         world.propose(leader, number..number + 1);
         world.wait_applied(leader, number + 1).await;
     }
 
-    assert_eq!(heartbeats() - before, 0);
+    assert_eq!(heartbeats(world, leader) - before, 0);
     assert_eq!(world.node(leader).owner.rejection_count(), 0);
     world.wait_all_applied(20).await;
 }
@@ -45,6 +47,34 @@ fn leader_on_crowded_node_adds_no_heartbeats_or_barriers_to_slow_appends() {
     simulate(6, async {
         let (world, leader) = crowded_world(6, 150).await;
         assert_slow_appends_cause_no_heartbeats(&world, leader).await;
+    });
+}
+
+#[test]
+fn warm_leader_on_crowded_node_adds_no_heartbeats_to_appends_that_outlast_its_lease() {
+    simulate(6, async {
+        let mut world = World::start(6, 3).await;
+        world.disable_unloading();
+        let leader = world.wait_for_leader().await;
+        world.propose(leader, 0..1);
+        world.wait_all_applied(1).await;
+        world.node(leader).host.as_ref().unwrap().take_warm_leader_permits();
+
+        let mut before = 0;
+        for number in 1..40 {
+            // After a sudden rise, the failure detector would suspect the nodes.
+            let delay = Duration::from_millis(100 * number.min(9));
+            world.hub.set_timing(Timing { delay, ..Timing::default() });
+            if number == 20 {
+                before = heartbeats(&world, leader);
+            }
+            world.propose(leader, number..number + 1);
+            world.sleep_ms(600).await;
+        }
+
+        assert_eq!(heartbeats(&world, leader) - before, 0);
+        assert_eq!(world.node(leader).owner.rejection_count(), 0);
+        world.wait_all_applied(40).await;
     });
 }
 

@@ -99,17 +99,20 @@ impl ElectionDriver {
         let lease = self.timing().election_max;
         let acked = instance.raft.data_metrics().borrow_watched().last_quorum_acked;
         let ack_age = acked.map_or(Duration::MAX, |acked| acked.elapsed());
-        if self.warm_permit.is_some() {
+        let has_pending_appends = Self::has_uncommitted(instance);
+        if self.warm_permit.is_some() && !has_pending_appends {
             return ack_age >= lease / 2;
         }
 
         // The other leaders take turns, and each sends one heartbeat per lease.
         let periods_per_lease = (lease.as_nanos() / self.timing().heartbeat.as_nanos().max(1)).max(1);
         let turn = u128::from(self.heartbeat_period(now)) + u128::from(self.replica.shared.group.0);
+        // Pending appends take the place of heartbeats, until the followers have been silent for half the quorum timeout.
+        let silence_max = if has_pending_appends { lease * CROWDED_QUORUM_TIMEOUT_LEASES / 2 } else { lease };
         // openraft does not count the responses to commit notifications.
         let shared = &self.replica.shared;
         let has_responded = |id: &ReplicaId| {
-            now.checked_sub(lease).is_some_and(|since| shared.followers.has_responded_since(*id, since))
+            now.checked_sub(silence_max).is_some_and(|since| shared.followers.has_responded_since(*id, since))
         };
         ack_age >= lease
             && turn.is_multiple_of(periods_per_lease)

@@ -12,7 +12,7 @@ use super::{
     pool::ThreadPool,
     references::ReferenceIndex,
     state::SharedGroupState,
-    summary::{Durability, Summary, SummaryFiles},
+    summary::{Durability, SummaryFiles},
     wal_files::{LiveWalFiles, SpareFiles},
 };
 use crate::{
@@ -20,6 +20,7 @@ use crate::{
     disk::Disk,
     env::{Env, LogLimiter},
 };
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use std::{
     collections::BTreeMap,
@@ -168,8 +169,8 @@ impl DirectoryContext {
         }
     }
 
-    /// Has the recycler write a summary, in place of any that still waits.
-    pub(super) fn submit_summary(&self, summary: Summary, durability: Durability) {
+    /// Has the recycler write an encoded summary, in place of any that still waits.
+    pub(super) fn submit_summary(&self, summary: Bytes, durability: Durability) {
         if !self.summaries.replace_unsaved(summary, durability) {
             self.submit_job(RecyclerJob::SaveSummary);
         }
@@ -178,7 +179,7 @@ impl DirectoryContext {
     pub(super) async fn save_summary(&self) -> io::Result<()> {
         // A slow disk needs its syncs for the WAL.
         let durability_max = if self.gauges.was_last_flush_slow() { Durability::Unsynced } else { Durability::Synced };
-        self.summaries.save(&*self.disk, self.id, durability_max).await
+        self.summaries.save(&*self.disk, durability_max).await
     }
 
     /// Stops the directory permanently. Only the first storage error is kept.

@@ -12,7 +12,7 @@ use super::{
     frame::CrcSeed,
     io::{is_damage, is_out_of_space, read_small_file},
     outline::Outline,
-    record::{FieldReader, StateTable, put_bytes, put_count, put_id, put_option, put_table, read_table},
+    record::{FieldReader, StateTable, put_count, put_id, put_option, put_table, read_table},
     wal_files::WAL_DIR,
 };
 use crate::{DirectoryId, GroupId, disk::Disk};
@@ -27,6 +27,10 @@ use std::{
 pub(super) const ROOT_GROUP: GroupId = GroupId(0);
 const MAGIC: u32 = 0x5357_5748;
 const VERSION: u32 = 1;
+/// Bytes before the body.
+const HEADER_BYTES: usize = 12;
+/// Bytes that are reserved for each group, which is more than most need.
+const BYTES_PER_GROUP: usize = 192;
 /// The files with summaries. One is overwritten in place until it is synced, and then the other, so a power loss leaves
 /// one intact.
 pub(super) const PATHS: [&str; 2] = ["wal/summary-0", "wal/summary-1"];
@@ -56,29 +60,33 @@ impl Summary {
     }
 
     pub(super) fn encode(&self, id: DirectoryId) -> Bytes {
-        let mut body = BytesMut::new();
-        body.put_u64_le(self.sequence);
-        body.put_u64_le(self.end);
-        body.put_u64_le(self.seals_from);
-        body.put_u8(self.is_final.into());
-        put_table(&mut body, &self.table);
+        let mut out = BytesMut::with_capacity(BYTES_PER_GROUP * self.table.groups.len());
+        out.put_u32_le(MAGIC);
+        out.put_u32_le(VERSION);
+        // The length is filled in below.
+        out.put_u32_le(0);
+
+        out.put_u64_le(self.sequence);
+        out.put_u64_le(self.end);
+        out.put_u64_le(self.seals_from);
+        out.put_u8(self.is_final.into());
+        put_table(&mut out, &self.table);
         for hard_state in self.table.groups.values() {
             let Outline { terms, end, applied_offset } = &hard_state.outline;
-            put_option(&mut body, hard_state.applied.as_ref(), |out, applied| put_id(out, *applied));
-            put_count(&mut body, terms.len());
-            terms.iter().for_each(|first| put_id(&mut body, *first));
-            body.put_u64_le(*end);
-            put_option(&mut body, applied_offset.as_ref(), |out, (index, offset)| {
+            put_option(&mut out, hard_state.applied.as_ref(), |out, applied| put_id(out, *applied));
+            put_count(&mut out, terms.len());
+            terms.iter().for_each(|first| put_id(&mut out, *first));
+            out.put_u64_le(*end);
+            put_option(&mut out, applied_offset.as_ref(), |out, (index, offset)| {
                 out.put_u64_le(*index);
                 out.put_u64_le(*offset);
             });
         }
 
-        let mut out = BytesMut::new();
-        out.put_u32_le(MAGIC);
-        out.put_u32_le(VERSION);
-        put_bytes(&mut out, &body);
-        out.put_u32_le(CrcSeed::new(id, 0).crc(&body));
+        let len = u32::try_from(out.len() - HEADER_BYTES).expect("a summary's length fits in u32");
+        out[HEADER_BYTES - 4..HEADER_BYTES].copy_from_slice(&len.to_le_bytes());
+        let crc = CrcSeed::new(id, 0).crc(&out[HEADER_BYTES..]);
+        out.put_u32_le(crc);
         out.freeze()
     }
 
@@ -125,8 +133,8 @@ impl Summary {
 /// The state of the files with summaries.
 #[derive(Default)]
 pub(super) struct SummaryFiles {
-    /// The newest summary, while the recycler has yet to write it.
-    unsaved: Mutex<Option<(Summary, Durability)>>,
+    /// The newest encoded summary, while the recycler has yet to write it.
+    unsaved: Mutex<Option<(Bytes, Durability)>>,
     /// The index in [`PATHS`] of the file that is written next.
     pub(super) slot: AtomicUsize,
     has_durable_name: [AtomicBool; 2],
@@ -134,7 +142,7 @@ pub(super) struct SummaryFiles {
 
 impl SummaryFiles {
     /// Sets the summary that is written next. Returns whether it replaces one that was waiting.
-    pub(super) fn replace_unsaved(&self, summary: Summary, durability: Durability) -> bool {
+    pub(super) fn replace_unsaved(&self, summary: Bytes, durability: Durability) -> bool {
         let mut unsaved = self.unsaved.lock();
         let waiting = unsaved.take().map(|(_, durability)| durability);
         *unsaved = Some((summary, durability.max(waiting.unwrap_or(durability))));
@@ -142,12 +150,12 @@ impl SummaryFiles {
     }
 
     /// Writes the waiting summary, unless the disk is full.
-    pub(super) async fn save(&self, disk: &dyn Disk, id: DirectoryId, durability_max: Durability) -> io::Result<()> {
+    pub(super) async fn save(&self, disk: &dyn Disk, durability_max: Durability) -> io::Result<()> {
         let Some((summary, durability)) = self.unsaved.lock().take() else { return Ok(()) };
         let slot = self.slot.load(Relaxed);
         let write = async {
             let file = disk.open(PATHS[slot], true).await?;
-            file.write_at(0, &[summary.encode(id)]).await?;
+            file.write_at(0, &[summary]).await?;
             if durability.min(durability_max) == Durability::Synced {
                 file.sync().await?;
                 if !self.has_durable_name[slot].swap(true, Relaxed) {

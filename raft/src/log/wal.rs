@@ -208,7 +208,7 @@ impl WalWriter {
                 Some(WalOp { done, .. }) => {
                     self.seal(sealed).await?;
                     self.rotation.finish(&self.context).await?;
-                    self.context.submit_summary(Summary { is_final: true, ..self.summary() }, Durability::Synced);
+                    self.submit_summary(true, Durability::Synced);
                     done(Ok(()));
                     return Ok(());
                 }
@@ -218,7 +218,7 @@ impl WalWriter {
 
     fn summarize(&mut self) {
         if let Some((_, durability)) = self.summaries.next(self.sync_seq) {
-            self.context.submit_summary(self.summary(), durability);
+            self.submit_summary(false, durability);
             self.summaries.note_taken(self.sync_seq, durability, self.groups.len());
         }
     }
@@ -227,14 +227,14 @@ impl WalWriter {
         self.last_seals.filter(|(sync_seq, _)| *sync_seq == self.sync_seq).map_or(self.position, |(_, first)| first)
     }
 
-    fn summary(&self) -> Summary {
-        Summary {
-            sequence: self.sequence,
-            end: self.position,
-            seals_from: self.seals_from(),
-            is_final: false,
-            table: self.state_table(),
-        }
+    fn submit_summary(&mut self, is_final: bool, durability: Durability) {
+        // The groups are moved into the table and back: a copy would allocate for each of them.
+        let groups = std::mem::take(&mut self.groups);
+        let table = StateTable { groups, ..self.state_table() };
+        let summary =
+            Summary { sequence: self.sequence, end: self.position, seals_from: self.seals_from(), is_final, table };
+        self.context.submit_summary(summary.encode(self.context.id), durability);
+        self.groups = summary.table.groups;
     }
 
     /// Seals an idle log or probes its disk, and returns when to do so again. Without probes, nothing would show that an

@@ -79,6 +79,8 @@ public class Bench {
             producer.beginTransaction();
             for (int i = 0; i < records; i++) producer.send(new ProducerRecord<>(topic, partition, null, VALUE));
             long committing = System.nanoTime();
+            // Otherwise the client now and then sends the commit before the records, which Kafka rejects too.
+            producer.flush();
             producer.commitTransaction();
             commits.add(System.nanoTime() - committing);
         } while (System.nanoTime() - start < seconds * 1e9);

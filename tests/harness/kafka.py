@@ -5,9 +5,10 @@ import socket
 import struct
 from typing import Any
 
-from confluent_kafka import ConsumerGroupTopicPartitions, KafkaException, Producer
+from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from harness import groups
 from harness.cluster import Cluster
 from harness.dev import DevCluster
 from harness.waiting import TIMEOUT, TRANSIENT, wait_until
@@ -98,16 +99,10 @@ class KafkaNodes(Cluster):
         return wait_until("a coordinator", lambda: max(0, int.from_bytes(self.request(1, 10, 0, body)[2:6], "big", signed=True)))
 
     def group(self, group):
-        return wait_until(f"consumer group {group}", lambda: result(self.admin.describe_consumer_groups([group], request_timeout=5)))
-
-    def assignment_sizes(self, group):
-        """Counts the partitions of each member of a stable consumer group."""
-        found = self.group(group)
-        return sorted(len(member.assignment.topic_partitions) for member in found.members if found.state.name == "STABLE")
+        return groups.describe(self.config, group)
 
     def committed(self, group):
-        found = result(self.admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)], request_timeout=5))
-        return sum(partition.offset for partition in found.topic_partitions)
+        return groups.committed(self.config, group)
 
 
 class KafkaCluster(KafkaNodes, DevCluster):

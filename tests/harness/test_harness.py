@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from harness import ROOT, Program, attempt, free_ports, tools, wait_until
+from harness import ROOT, Program, attempt, free_ports, groups, tools, wait_until
 from harness.cluster import FAULT_METRICS, Cluster, NodeExited
 from harness.dev import DevCluster
+from harness.kafka import KafkaCluster
 
 pytestmark = pytest.mark.short
 TESTS = ROOT / "tests"
@@ -84,3 +85,10 @@ def test_known_fault_excuses_only_the_final_assertion(tmp_path):
     cases = "".join(f"@known_fault('fault')\ndef test_{name}(): {body}\n" for name, body in bodies.items())
     (tmp_path / "test_cases.py").write_text(f"from harness.scenario import expect, known_fault\n{cases}")
     assert attempt([sys.executable, "-m", "pytest", "-q", tmp_path], cwd=TESTS).stdout.startswith("xFF")
+
+
+def test_crash_of_the_admin_client_does_not_end_the_run():
+    with KafkaCluster(1) as cluster:
+        groups.commit(cluster.config, "billing", cluster.create("orders", 1), 0, 7)
+        groups.CHILD.process.send_signal(signal.SIGSEGV)
+        assert cluster.committed("billing") == 7

@@ -5,10 +5,10 @@ from collections.abc import Callable, Iterable
 from contextlib import closing
 from typing import Any
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, ConsumerGroupTopicPartitions, KafkaError, Message, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ConsumerGroupDescription, NewTopic
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from harness import TIMEOUT, wait_until
+from harness import TIMEOUT, groups, wait_until
 from harness.kafka import PARTITIONS, KafkaCluster, result
 
 FEED_INTERVAL_SECONDS = 0.1
@@ -79,13 +79,12 @@ class Broker:
     def values(self, topic: str, isolation: str = "read_committed") -> list[str]:
         return [message.value().decode() for message in self.read(topic, isolation)]
 
-    def group(self, group: str) -> ConsumerGroupDescription:
-        return wait_until(f"consumer group {group}", lambda: result(self.admin.describe_consumer_groups([group], request_timeout=5)))
+    def group(self, group: str) -> groups.Group:
+        return groups.describe(self.config, group)
 
-    def committed(self, group: str) -> int:
-        """Returns the sum of a group's committed offsets."""
-        found = result(self.admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)], request_timeout=5))
-        return sum(partition.offset for partition in found.topic_partitions)
+    def committed(self, group: str, topic: str | None = None) -> int:
+        """Returns the sum of a group's committed offsets, of all topics by default."""
+        return groups.committed(self.config, group, topic)
 
     def kill_each_node(self, progress: Callable[[], int]) -> None:
         """Kills the nodes in turn, and with them every leader and coordinator. `progress` must rise after each kill."""

@@ -19,11 +19,6 @@ def wait_for_lines(consumer: Program, expected: list[str]) -> None:
     wait_until(f"{expected[-1]} and the records before it", lambda: set(expected) <= set(consumer.lines()))
 
 
-def assignment_sizes(broker: Broker, group: str) -> list[int]:
-    found = broker.group(group)
-    return sorted(len(member.assignment.topic_partitions) for member in found.members if found.state.name == "STABLE")
-
-
 def hand_over(broker: Broker, client: Client, name: str, first_protocol: str) -> None:
     """A member of the consumer protocol takes partitions from a first member, and then all. No record comes twice."""
     sent = produce_round(broker, broker.create(name), "alone")
@@ -31,8 +26,8 @@ def hand_over(broker: Broker, client: Client, name: str, first_protocol: str) ->
         wait_for_lines(first, sent)
         wait_until("a commit", lambda: broker.committed(name) == len(sent))
         with client.run(broker, "consume", name, name, "consumer", "") as second:
-            wait_until("two members with partitions", lambda: assignment_sizes(broker, name) == [1, 2])
-            assert broker.group(name).type.name == "CONSUMER", "the group uses the classic protocol"
+            wait_until("two members with partitions", lambda: broker.group(name).assignment_sizes == [1, 2])
+            assert broker.group(name).protocol == "CONSUMER", "the group uses the classic protocol"
             sent += produce_round(broker, name, "shared")
             wait_until("both members' commits", lambda: broker.committed(name) == len(sent))
             assert second.lines(), "the second member has received nothing"
@@ -61,7 +56,7 @@ def static_member(broker: Broker, client: Client, name: str) -> None:
             wait_until("a commit", lambda: broker.committed(name) == run * len(sent))
             assert_same_records(consumer.lines(), sent)
             consumer.stop()
-        assert [member.group_instance_id for member in broker.group(name).members] == ["one"], "the stopped member has left"
+        assert broker.group(name).instance_ids == ["one"], "the stopped member has left"
 
 
 def pattern(broker: Broker, client: Client, name: str) -> None:

@@ -3,10 +3,8 @@ import json
 import threading
 import time
 
-from confluent_kafka import ConsumerGroupTopicPartitions, TopicPartition
-
-from harness import wait_until
-from harness.kafka import HEADERS, PARTITIONS, result
+from harness import groups, wait_until
+from harness.kafka import HEADERS, PARTITIONS
 from interop.kafka.clients import EXITS_ON_ERROR, NAMES, UNSUPPORTED
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
@@ -60,7 +58,7 @@ def rebalance(cluster, client):
         sent = produce_to_all_partitions(cluster, name, "alone")
         wait_until("the first member's records", lambda: sent <= set(first.records()))
         with client.run("consume", name, name) as second:
-            wait_until("two members with partitions", lambda: cluster.assignment_sizes(name) == [1, 2])
+            wait_until("two members with partitions", lambda: cluster.group(name).assignment_sizes == [1, 2])
             sent = produce_to_all_partitions(cluster, name, "shared")
             wait_until("both members' records", lambda: sent <= set(first.records() + second.records()))
             wait_until("the second member's share", lambda: sent & set(second.records()))
@@ -85,7 +83,7 @@ def resume(cluster, client):
 def admin(cluster, client):
     name = client.name
     old, kept = cluster.create(f"{name}-old", 1), cluster.create(f"{name}-kept", 1, {"retention.ms": "7654321"})
-    result(cluster.admin.alter_consumer_group_offsets([ConsumerGroupTopicPartitions(f"{name}-idle", [TopicPartition(kept, 0, 0)])]))
+    groups.commit(cluster.config, f"{name}-idle", kept, 0, 0)
     with client.run("admin", name) as program:
         printed = program.finish()
     for word in (kept, "7654321", f"{name}-idle"):
@@ -96,7 +94,7 @@ def admin(cluster, client):
         return [len(topics[topic].partitions) if topic in topics else 0 for topic in (f"{name}-new", kept, old)]
 
     wait_until("the changed topics", lambda: partitions() == [2, 2, 0])
-    assert cluster.group(f"{name}-idle").state.name == "DEAD", "the consumer group was not deleted"
+    assert cluster.group(f"{name}-idle").state == "DEAD", "the consumer group was not deleted"
 
 
 def reassignment(cluster, tools):

@@ -60,7 +60,7 @@ def static_member(cluster):
         cluster.produce(topic, [dict(value=value)])
         with group_member(cluster, topic, config) as consumer:
             assert next_record(consumer).value() == value
-        assert [info.group_instance_id for info in cluster.group(topic).members] == ["one"]
+        assert cluster.group(topic).instance_ids == ["one"]
 
 
 def offsets_shared_with_native(cluster):

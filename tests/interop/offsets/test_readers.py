@@ -18,6 +18,7 @@ from confluent_kafka.cimpl import NewTopic
 
 from harness import ROOT, TIMEOUT, Program, options, wait_until
 from harness.apache_kafka import Kafka
+from harness.groups import delete_group
 from harness.kafka import KafkaCluster, result
 from harness.tools import QUICK_START, maven_jars
 
@@ -127,7 +128,7 @@ def test_formatters(servers: str) -> None:
         for offset in (6, 6, 7):
             consumer.commit(offsets=[TopicPartition(name, 0, offset)], asynchronous=False)
         consumer.close()
-        result(admin.delete_consumer_groups([group]))
+        delete_group({"bootstrap.servers": servers}, group)
         wait_until("the tombstones", lambda: all(None in printed_values(it, group) for it in (offsets, groups)))
         assert [it and it["offset"] for it in printed_values(offsets, group)] == [5, 6, 6, 7, None]
         assert printed_values(groups, group)[-2]["members"] == []

@@ -9,7 +9,7 @@ from typing import Any
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from harness import TIMEOUT, Program, wait_until
-from harness.kafka import result
+from harness.groups import delete_group
 from interop.applications.brokers import Broker
 from interop.tools.programs import go_program
 from interop.tools.targets import NATIVE, Lag, Target, commit
@@ -131,11 +131,11 @@ def test_lag_monitors(target: Target) -> None:
         monitors.start("-late")
         compare("for monitors that start after the move", 15)
 
-        result(target.broker.admin.delete_consumer_groups([IDLE]))
+        delete_group(broker.config, IDLE)
         monitors.require("after the group was deleted", {IDLE: None})
 
         monitors.signal(signal.SIGSTOP)
         target.move_coordinator(TRANSACTIONAL)
-        wait_until("the deletion", lambda: not result(target.broker.admin.delete_consumer_groups([TRANSACTIONAL])))
+        wait_until("the deletion", lambda: delete_group(broker.config, TRANSACTIONAL))
         monitors.signal(signal.SIGCONT)
         monitors.require("after a deletion at a new coordinator, while they were paused", {TRANSACTIONAL: None})

@@ -3,7 +3,6 @@
 from functools import partial
 from pathlib import Path
 
-from confluent_kafka import ConsumerGroupTopicPartitions
 from confluent_kafka.admin._acl import AclBinding, AclBindingFilter, AclOperation, AclPermissionType
 from confluent_kafka.admin._config import AlterConfigOpType, ConfigEntry, ConfigResource
 from confluent_kafka.admin._resource import ResourcePatternType, ResourceType
@@ -60,7 +59,7 @@ def require_copy(source: Broker, target: Broker, copy: str) -> None:
     wait_until(f"the records of {copy}", lambda: records(target, copy) == records(source, TOPIC))
     wait_until(f"the configs of {copy}", lambda: CONFIGS.items() <= target.configs("topic", copy).items())
     wait_until(f"the ACL of {copy}", lambda: target.admin.describe_acls(read_acl(AclBindingFilter, copy)).result())
-    wait_until(f"the group's offsets in {copy}", lambda: committed(target, copy) == 30)
+    wait_until(f"the group's offsets in {copy}", lambda: target.committed(GROUP, copy) == 30)
 
     source.configure("topic", TOPIC, {"retention.ms": "9000000"})
     result(source.admin.create_partitions([NewPartitions(TOPIC, 4)]))
@@ -68,12 +67,6 @@ def require_copy(source: Broker, target: Broker, copy: str) -> None:
     source.produce(TOPIC, map(str, range(30, 38)))
     wait_until(f"later records of {copy}", lambda: records(target, copy) == records(source, TOPIC))
     wait_until(f"a changed config of {copy}", lambda: target.configs("topic", copy)["retention.ms"] == "9000000")
-
-
-def committed(broker: Broker, topic: str) -> int:
-    request = [ConsumerGroupTopicPartitions(GROUP)]
-    offsets = result(broker.admin.list_consumer_group_offsets(request, request_timeout=5)).topic_partitions
-    return sum(it.offset for it in offsets if it.topic == topic)
 
 
 def test_mirror_maker(target: Target, tmp_path: Path) -> None:

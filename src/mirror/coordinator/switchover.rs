@@ -106,7 +106,10 @@ impl Attempt {
     /// Remembers what a round waits for, and says that writers wait too.
     fn record(&self, mut result: Result<Outcome>) -> Result<Outcome> {
         self.obstacle.replace(match &result {
-            Ok(outcome) => list(outcome.problems.iter().chain(outcome.notes.last()).take(1)),
+            Ok(outcome) => match outcome.problems.first().or(outcome.notes.last()) {
+                Some(obstacle) => list([obstacle]),
+                None => "nothing was left to wait for when the timeout passed; raise `--timeout`".into(),
+            },
             Err(error) => error.to_string(),
         });
         if let (Ok(outcome), Some(_)) = (&mut result, &*self.drained.borrow()) {
@@ -245,4 +248,21 @@ async fn find_undrained(mirror: &Mirror<'_>) -> Result<Vec<String>> {
     let at_source = mirror.source.topics(Some(waiting.clone())).await?;
     let is_at_source = |name: &&TopicName| at_source.iter().any(|topic| topic.name == name.as_str());
     Ok(waiting.iter().filter(is_at_source).map(ToString::to_string).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn switchover_that_expires_after_a_round_without_obstacles_has_a_reason() {
+        let attempt = Attempt {
+            timeout_ms: TIMEOUT_MS_DEFAULT,
+            deadline: Cell::new(clock::now()),
+            drained: RefCell::default(),
+            obstacle: RefCell::default(),
+        };
+        attempt.record(Ok(Outcome::default())).unwrap();
+        assert!(attempt.obstacle.take().contains("--timeout"));
+    }
 }

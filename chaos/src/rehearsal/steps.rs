@@ -1,7 +1,7 @@
 //! Performs the steps of the plan, each with the commands that the manual gives an operator.
 
 use super::{
-    Rehearsal,
+    Rehearsal, TIMEOUT,
     cluster::Cluster,
     ledger::Workload,
     native,
@@ -87,7 +87,8 @@ impl Rehearsal {
                 if self.switchovers.get() == 0 {
                     self.tier_topics(cluster).await?;
                 }
-                cluster.run("mirror switchover dr").await?;
+                // On a slow host, the JMS consumer needs more than the default timeout for its prefetched messages.
+                cluster.run(&format!("mirror switchover dr --timeout {}s", TIMEOUT.as_secs())).await?;
                 self.switchovers.update(|count| count + 1);
                 Ok(())
             }

@@ -176,6 +176,7 @@ impl Service {
     pub(crate) fn publish_problems(&self) {
         let mut problems = self.problems();
         problems.extend(self.missing_key_problem());
+        let is_only_delayed = problems.len() == 1 && self.bucket().findings().has_problem(Reporter::Positions);
         let key_ids = self.bucket().key_ids();
         let restorable_ms = {
             let state = self.bucket().findings().0.lock();
@@ -190,6 +191,7 @@ impl Service {
         let has_changed = self.controller.replica_health().edit_storage(self.controller.node(), |report| {
             report.restorable_ms = restorable_ms;
             report.archive_key_ids = Some(key_ids);
+            report.is_archive_only_delayed = is_only_delayed;
             std::mem::replace(&mut report.archive_problems, problems.clone()).len() != problems.len()
         });
         if has_changed {

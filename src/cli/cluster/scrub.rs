@@ -108,9 +108,10 @@ pub(super) async fn run(context: &CommandContext, client: &Client, args: Args) -
     let text = || output::format_rows(&summary.nodes) + &DamageRow::table(&summary.damage);
     context.output.print_value(&summary, text)?;
 
-    for row in &summary.nodes {
-        for error in row.error.iter().chain(&row.archive_problems) {
-            output::eprint_line(format!("error: node {}: {error}", row.node));
+    for (row, scrub) in summary.nodes.iter().zip(&scrubs) {
+        let level = if scrub.is_intact() { "warning" } else { "error" };
+        for problem in row.error.iter().chain(&row.archive_problems) {
+            output::eprint_line(format!("{level}: node {}: {problem}", row.node));
         }
     }
     DamageRow::print_advice(context, &summary.damage);

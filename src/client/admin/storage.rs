@@ -58,7 +58,7 @@ impl NodeScrub {
     pub fn is_intact(&self) -> bool {
         self.state == ScrubState::Complete
             && self.storage.damaged_ranges == 0
-            && self.storage.archive_problems.is_empty()
+            && (self.storage.archive_problems.is_empty() || self.storage.is_archive_only_delayed)
     }
 
     fn is_active(&self) -> bool {

@@ -75,6 +75,9 @@ pub struct StorageReport {
     /// Ids of the keys in `archive.key_file`, of which the first encrypts; absent without a bucket, and before 0.1.4.
     #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
     pub archive_key_ids: Option<Vec<u64>>,
+    /// Whether the only problem with the bucket is that positions wait for it, as during a long transaction.
+    #[serde(rename = "w", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_archive_only_delayed: bool,
 }
 
 /// Work that a node does in the background.

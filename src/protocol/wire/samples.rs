@@ -406,6 +406,7 @@ pub fn samples() -> Vec<Message> {
         StorageReport {
             archive_problems: Vec::new(),
             archive_key_ids: None,
+            is_archive_only_delayed: false,
             restorable_ms: None,
             purges_early: false,
             node: NodeId(2),

@@ -6,6 +6,7 @@ tests! {
     1: restore_repeats_the_work_whose_results_are_not_uploaded,
     3: restore_repeats_the_work_whose_results_another_node_has_not_uploaded,
     1: position_waits_for_the_transactions_that_were_open_when_it_was_read,
+    1: scrub_finds_no_damage_while_positions_wait_for_an_open_transaction,
     1: settled_job_outlives_its_retention_until_its_results_are_saved,
     1: settled_job_outlives_compaction_until_its_results_are_saved,
     1: group_whose_offset_is_not_saved_or_is_deleted_continues_at_the_log_start,
@@ -96,6 +97,22 @@ async fn position_waits_for_the_transactions_that_were_open_when_it_was_read(wor
     world.finish(1).await?;
     sleep(2 * TWO_ROUNDS).await;
     world.expect_restore_at(1).await
+}
+
+async fn scrub_finds_no_damage_while_positions_wait_for_an_open_transaction(world: World) -> Result<()> {
+    world.start_pipeline(tiered(ORDERS)).await?;
+    let mut transaction = world.client.transaction();
+    transaction.send(Record::new(COPY, value(1))).await?;
+    transaction.write_records().await?;
+    world.finish(1).await?;
+    sleep(secs(40)).await;
+    ensure!(world.scrub_is_intact().await?);
+    let problems = world.problems().await;
+    ensure!(problems.iter().any(|it| it.contains("would repeat all work")), "{problems:?}");
+
+    world.bucket.set_faults(failing("list", RECORDS));
+    ensure!(!world.scrub_is_intact().await?);
+    Ok(())
 }
 
 async fn settled_job_outlives_its_retention_until_its_results_are_saved(world: World) -> Result<()> {

@@ -117,9 +117,12 @@ CHILD = Child()
 
 
 def serve() -> None:
-    """The main loop of the child."""
+    """The main loop of the child, which ends with its parent."""
     while True:
-        config, function, args = pickle.load(sys.stdin.buffer)
+        try:
+            config, function, args = pickle.load(sys.stdin.buffer)
+        except EOFError:
+            return
         try:
             outcome = function(AdminClient(config), *args)
         except KafkaException as error:

@@ -94,7 +94,7 @@ async fn compact_leaders(node: &Startup, interval: Duration) {
                 Ok(Err(_)) => return,
                 Ok(Ok(())) if clock::now() < next_check => {
                     let earlier = std::mem::replace(&mut metadata, controller.metadata());
-                    if !metadata.has_changed_compacted_topic(&earlier) {
+                    if !metadata.has_changed_topic(&earlier, |settings| settings.compaction().is_some()) {
                         continue;
                     }
                 }

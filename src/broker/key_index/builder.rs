@@ -74,6 +74,7 @@ impl Broker {
         let mut version = self.controller.watch_metadata_version();
         version.mark_changed();
         let mut work = self.controller.background().work("index records by key");
+        let mut metadata = Arc::<Metadata>::default();
         let mut indexed = Indexed::default();
         let mut progress = BTreeMap::new();
         let mut must_clean_up = false;
@@ -82,9 +83,13 @@ impl Broker {
             let mut result = Ok(());
             if version.has_changed().unwrap_or(false) {
                 version.mark_unchanged();
-                let current = self.controller.with_metadata(Indexed::of);
-                must_clean_up |= current != indexed;
-                indexed = current;
+                let earlier = std::mem::replace(&mut metadata, self.controller.metadata());
+                // Without an index, the loop runs at each change, so it must not take a pass over all topics.
+                if !indexed.partitions.is_empty() || metadata.has_changed_topic(&earlier, is_indexed) {
+                    let current = Indexed::of(&metadata);
+                    must_clean_up |= current != indexed;
+                    indexed = current;
+                }
             }
             if std::mem::take(&mut must_clean_up) {
                 progress.retain(|name: &String, _| indexed.directories.contains(name));

@@ -121,6 +121,7 @@ pub struct Broker {
     /// Slots that bound the filtered reads in progress.
     pub(crate) filter_scan_slots: Arc<tokio::sync::Semaphore>,
     pub(crate) key_index: Arc<crate::key_index::KeyIndex>,
+    jms_dead_letter_topics: Arc<parking_lot::Mutex<on_demand::JmsDeadLetterTopics>>,
     /// Node-wide counter for unique ids: of lease owners, of waits for queue records, of consumer sessions and of
     /// waiting fetches.
     pub(crate) id_counter: Arc<AtomicU64>,
@@ -175,6 +176,7 @@ impl Broker {
             response_pool,
             filter_scan_slots: Arc::new(tokio::sync::Semaphore::new(highwater_protocol::limits::FILTER_SCANS_MAX)),
             key_index: Arc::default(),
+            jms_dead_letter_topics: Arc::default(),
             id_counter: Arc::default(),
             metadata_waiters: tokio::sync::watch::Sender::new(()),
             replies: replies::Registry::new(&config.pools),

@@ -360,12 +360,18 @@ impl Metadata {
         changed.collect()
     }
 
-    /// Whether a compacted topic is new or differs from that in `earlier`.
-    pub fn has_changed_compacted_topic(&self, earlier: &Self) -> bool {
-        earlier.topics.diff(&self.topics).any(|difference| match difference {
-            DiffItem::Add(_, topic) | DiffItem::Update { new: (_, topic), .. } => topic.settings.compaction().is_some(),
-            DiffItem::Remove(..) => false,
-        })
+    /// Returns the topics that were added, changed or removed since `earlier`.
+    pub fn topics_changed_since(&self, earlier: &Self) -> Vec<TopicName> {
+        let changed = earlier.topics.diff(&self.topics).map(|difference| match difference {
+            DiffItem::Add(name, _) | DiffItem::Update { new: (name, _), .. } | DiffItem::Remove(name, _) => name,
+        });
+        changed.cloned().collect()
+    }
+
+    /// Whether a topic with matching settings is new or differs from that in `earlier`.
+    pub fn has_changed_topic(&self, earlier: &Self, matches: impl Fn(&Settings) -> bool) -> bool {
+        let changed = self.topics_changed_since(earlier);
+        changed.iter().filter_map(|name| self.topics.get(name)).any(|topic| matches(&topic.settings))
     }
 
     /// Returns the name of the topic with this id.

@@ -229,13 +229,9 @@ impl Broker {
         }
     }
 
-    /// Whether a JMS queue or subscription names this topic in its option `dead`. Takes a pass over all topics.
+    /// Whether a JMS queue or subscription names this topic in its option `dead`.
     pub fn collects_jms_dead_letters(&self, name: &TopicName) -> bool {
-        self.controller.metadata().topics.iter().any(|(source, topic)| {
-            topic.settings.queue_configs().any(|(group, config)| {
-                config.spec.dead_letter.as_ref() == Some(name) && config.protocol(source, group) == QueueProtocol::Jms
-            })
-        })
+        self.jms_dead_letter_topics.lock().contains(self.controller.metadata(), name)
     }
 
     /// Whether all nodes know the header `amqp-destination`.

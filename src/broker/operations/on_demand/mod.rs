@@ -8,6 +8,7 @@
 
 mod group_topics;
 mod jms;
+mod jms_dead_letters;
 mod pattern;
 mod rocketmq;
 mod schedules;
@@ -19,6 +20,7 @@ pub use group_topics::{Content, GroupTopic, ROCKETMQ_BATCH_BYTES};
 pub(super) use jms::add_holds;
 pub(crate) use jms::namesake_of;
 pub use jms::{JmsAddress, JmsKind, escape_name};
+pub(super) use jms_dead_letters::JmsDeadLetterTopics;
 pub use pattern::Pattern;
 pub use rocketmq::GroupQueue;
 pub(super) use rocketmq::lacks_priorities;

@@ -13,8 +13,6 @@ use highwater_protocol::{
 };
 use std::time::Duration;
 
-/// Longest time that a node may take for a request that needs the bucket.
-const BUCKET_TIMEOUT: Duration = Duration::from_secs(90);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 impl Admin {
@@ -125,7 +123,7 @@ impl Admin {
                 None => self.learn_nodes().await?,
             };
             let request = RestoreCluster { step: step.clone() };
-            let error = match self.client.cluster.call(target, request, BUCKET_TIMEOUT).await {
+            let error = match self.client.cluster.call(target, request, RestoreCluster::TIMEOUT).await {
                 Ok(Frame { message: Message::ClusterRestore(report), .. }) => {
                     *node = Some(target);
                     return Ok(report);

@@ -16,8 +16,6 @@ use highwater_protocol::{
 };
 use std::{cmp::Reverse, time::Duration};
 
-/// Longest time that a node may take for a change. It talks to the source, and waits for the partitions.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Longest time that a node may take to describe its partitions.
 const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -126,7 +124,7 @@ impl Admin {
         let request = AlterMirror { name: name.into(), change };
         loop {
             let node = self.learn_nodes().await?;
-            match self.client.cluster.call(node, request.clone(), CHANGE_TIMEOUT).await {
+            match self.client.cluster.call(node, request.clone(), AlterMirror::TIMEOUT).await {
                 Ok(Frame { message: Message::MirrorPlan(mut plan), .. }) => {
                     if !plan.topics.is_empty() && self.lacks_state_copies(node).await {
                         plan.notes.push(OLD_STANDBY_NOTE.into());

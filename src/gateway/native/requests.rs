@@ -13,7 +13,7 @@ use highwater_broker::{
 };
 use highwater_protocol::{
     advice::Advice,
-    api::{Code, Done, Fetched, Kind, Message, Refused},
+    api::{AlterMirror, Code, Done, Fetched, Kind, Message, Refused, RestoreCluster},
     batch::{self, Batch, BatchError},
     limits,
     types::{queue_options::options_up_to, settings::is_queue_setting},
@@ -189,6 +189,11 @@ impl RequestDispatcher {
                 // per member is parked.
                 let is_long_poll = matches!(&request, Message::Metadata(metadata) if metadata.wait_ms > 0)
                     || !heartbeat_wait.is_zero();
+                let duration = match &request {
+                    Message::AlterMirror(_) => AlterMirror::TIMEOUT,
+                    Message::RestoreCluster(_) => RestoreCluster::TIMEOUT,
+                    _ => CONTROL_REQUEST_TIMEOUT + heartbeat_wait,
+                };
 
                 let pending = self.broker.clone().handle_request(request);
                 let response_pool = self.broker.response_pool.clone();
@@ -199,7 +204,7 @@ impl RequestDispatcher {
                     let message = for_version(pending.await?, version);
                     check_response_size(message, header_bytes_max, &response_pool)
                 };
-                with_timeout(CONTROL_REQUEST_TIMEOUT + heartbeat_wait, (!is_long_poll).then_some(permit), response)
+                with_timeout(duration, (!is_long_poll).then_some(permit), response)
             }
         }))
     }

@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-/// Longest time for all partitions. The request for a plan has 30 s in all.
+/// Longest time for all partitions.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// Together, the attempts outlast an election at the source.
 const ATTEMPTS_MAX: u32 = 12;

@@ -29,7 +29,7 @@ const QUIET_MS: u64 = 3_000;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(8);
 /// The timeouts that a switchover may have, in milliseconds.
 const SWITCHOVER_TIMEOUTS_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
-/// Longest time that a promotion waits for the partitions to take writes. Its request has 30 s in all.
+/// Longest time that a promotion waits for the partitions to take writes.
 const WRITABLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn promote(node: &Node, name: &str, link: &Link, promotion: Promotion) -> Result<MirrorPlan> {

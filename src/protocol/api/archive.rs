@@ -2,6 +2,7 @@
 
 use crate::types::{TopicId, TopicName};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// Requests the local and the archived size of a topic's partitions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +54,11 @@ pub struct RestoreCluster {
     /// The step.
     #[serde(rename = "s")]
     pub step: ClusterRestoreStep,
+}
+
+impl RestoreCluster {
+    /// Longest time that a node may take for a step, which needs the bucket.
+    pub const TIMEOUT: Duration = Duration::from_secs(90);
 }
 
 /// A step of [`RestoreCluster`]. The numbers are ids of clusters.

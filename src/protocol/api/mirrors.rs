@@ -4,7 +4,7 @@
 use super::{HandOver, MirrorConfig, MirrorState};
 use crate::types::{ProducerId, TopicName};
 use serde::{Deserialize, Serialize};
-use std::ops::Not;
+use std::{ops::Not, time::Duration};
 
 /// Changes a mirror, or checks a change. Each change is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +15,11 @@ pub struct AlterMirror {
     /// The change.
     #[serde(rename = "c")]
     pub change: MirrorChange,
+}
+
+impl AlterMirror {
+    /// Longest time that a node may take for a change. It talks to the source, and waits for the partitions.
+    pub const TIMEOUT: Duration = Duration::from_secs(120);
 }
 
 /// A change of a mirror.

@@ -19,6 +19,7 @@ tests! {
     3: late_manifests_of_former_leaders_change_nothing,
     1: lost_pack_is_reported_and_no_position_is_beyond_the_records,
     3: interrupted_restore_continues_and_its_cluster_can_be_restored_too,
+    1: clusters_are_listed_although_the_requests_to_the_bucket_take_over_30_s,
 }
 
 impl World {
@@ -339,4 +340,17 @@ pub(crate) async fn interrupted_restore_continues_and_its_cluster_can_be_restore
     let third = world.second().await;
     third.restore(source).await?;
     third.expect(45..55).await
+}
+
+async fn clusters_are_listed_although_the_requests_to_the_bucket_take_over_30_s(world: World) -> Result<()> {
+    world.create(tiered(ORDERS)).await?;
+    world.produce(0..10).await?;
+    sleep(TWO_ROUNDS).await;
+    world.bucket.set_faults(StoreFaults { latency: secs(6), ..StoreFaults::default() });
+
+    let started = tokio::time::Instant::now();
+    ensure!(world.client.admin().archived_clusters().await?.len() == 1);
+    ensure!(started.elapsed() > secs(30), "the list took only {:?}", started.elapsed());
+    world.bucket.set_faults(StoreFaults::default());
+    Ok(())
 }

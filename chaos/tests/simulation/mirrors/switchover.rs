@@ -239,3 +239,25 @@ fn drill_on_a_third_cluster_leaves_the_primary_and_the_standby_alone() {
         assert_eq!(west.values(&ORDERS).await, ["first", "second"]);
     });
 }
+
+#[test]
+fn switchover_is_planned_although_the_round_trips_to_the_source_take_over_30_s() {
+    on_pair(async |_, west| {
+        let round_trip = Duration::from_millis(1_500);
+        let slow_down = async {
+            loop {
+                highwater::testing::mirrors::dialer().lag(1, round_trip);
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+
+        let started = Instant::now();
+        tokio::select! {
+            biased;
+            () = slow_down => {}
+            _ = west.promote(PromotionMode::Switchover) => {}
+        }
+        assert!(started.elapsed() > Duration::from_secs(30), "the plan took only {:?}", started.elapsed());
+        west.wait_for_state(MirrorState::Reversed).await;
+    });
+}

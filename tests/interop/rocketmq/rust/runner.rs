@@ -38,7 +38,7 @@ pub fn run(case: impl AsyncFn(&str, &str) + Sync) {
 
 /// Makes an attempt five times a second, and prints the event after each success.
 pub async fn repeat<T, E: std::fmt::Debug>(event: &str, attempt: impl AsyncFn(u32) -> Result<T, E>) {
-    for number in 0.. {
+    for number in 0..=u32::MAX {
         match attempt(number).await {
             Ok(_) => println!("{event} {number}"),
             Err(error) => eprintln!("{error:?}"),

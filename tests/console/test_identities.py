@@ -6,6 +6,7 @@ import socket
 import ssl
 import struct
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from console.cluster import Api, send
 from console.own_ca import SHOP, OwnCaTestCase, identity
@@ -162,13 +163,18 @@ class Identities(OwnCaTestCase):
     def responds(self, kind, connection):
         """Sends ApiVersions or a health check, and reads the response."""
         api_versions = struct.pack(">ihhih", 10, 18, 0, 1, -1)
-        try:
-            connection.sendall(
-                api_versions if kind == "kafka" else b"HEAD /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"
-            )
-            return bool(connection.recv(65536))
-        except (ConnectionError, ssl.SSLError):
-            return False
+        request = api_versions if kind == "kafka" else b"HEAD /health/live HTTP/1.1\r\nHost: localhost\r\n\r\n"
+
+        def exchange():
+            try:
+                connection.sendall(request)
+                return bool(connection.recv(65536))
+            except (ConnectionError, ssl.SSLError):
+                return False
+
+        # Python leaves a broken pipe in OpenSSL's error queue, and raises it again on the thread's next socket.
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(exchange).result()
 
     def test_revoking_a_certificate_ends_its_open_connections(self):
         self.shell(

@@ -89,6 +89,7 @@ impl Model {
         // A group keeps the config that it has, and gets none while it reads other topics.
         for (group, config) in backup.group_configs.iter().filter(|_| with_groups) {
             if !self.topics.keys().any(|topic| self.reads(group, topic)) {
+                self.allow_past_expiry(group);
                 self.rocketmq_groups.entry(group.clone()).or_insert(*config);
             }
         }

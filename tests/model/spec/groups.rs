@@ -69,11 +69,16 @@ impl Group {
 }
 
 impl Model {
-    /// An idle group may have expired since the last observation, and is then created anew.
-    fn use_group(&mut self, name: &str) -> &mut Group {
+    /// An idle group may have expired since the last observation. Call this before a change that prevents its expiry.
+    pub(super) fn allow_past_expiry(&mut self, name: &str) {
         let may_have_expired = self.may_have_expired(name);
+        let offsets = self.groups.get_mut(name).into_iter().flat_map(|group| group.offsets.values_mut());
+        offsets.for_each(|committed| committed.is_optional |= may_have_expired);
+    }
+
+    fn use_group(&mut self, name: &str) -> &mut Group {
+        self.allow_past_expiry(name);
         let group = self.groups.entry(name.into()).or_default();
-        group.offsets.values_mut().for_each(|committed| committed.is_optional |= may_have_expired);
         group.used = self.now;
         group
     }

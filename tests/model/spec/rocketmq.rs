@@ -105,6 +105,7 @@ impl Model {
             return Ok(());
         }
 
+        self.allow_past_expiry(group);
         self.rocketmq_groups.insert(group.into(), config);
         for options in self.topics.values_mut().filter_map(|topic| topic.queues.get_mut(group)) {
             *options = config.applied_to(options.clone());

@@ -29,6 +29,8 @@ pub struct Transaction {
     pub state: State,
     pub began_ms: u64,
     work: Work,
+    /// Whether a send may have been refused. JMS reports that only at the commit, even if the cause is gone by then.
+    may_have_failed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,12 +64,14 @@ impl Model {
             state: State::Open,
             began_ms: self.now.earliest,
             work: work.clone(),
+            may_have_failed: false,
         });
         work.verdicts.iter().for_each(|(lease, _)| self.leases.get_mut(lease).unwrap().transaction = Some(id));
 
         // Kafka's and RocketMQ's clients write at once. The others may notice only some problems before the commit.
         let objections = self.on_work(id);
         let objections = if writes_at_commit(owner) { objections.optional() } else { objections };
+        self.transactions[id].may_have_failed = objections.refuses().is_possible();
         let is_open = objections.judge(answer)?.is_some();
         if owner.via == Protocol::Kafka {
             self.write(id, is_open);
@@ -114,7 +118,7 @@ impl Model {
 
     /// Judges the end of a transaction.
     pub fn end(&mut self, id: TransactionId, ending: Ending, answer: &Answer) -> Result<()> {
-        let Transaction { owner, work, .. } = self.transactions[id].clone();
+        let Transaction { owner, work, may_have_failed, .. } = self.transactions[id].clone();
         // A topic that gets another's dead letters needs further rights. Without them, no verdict ends a lease.
         let mut topics = work.verdicts.iter().filter_map(|(lease, _)| Some(&self.leases.get(lease)?.topic));
         if topics.any(|topic| !self.allows_topic(owner.user, Operation::Read, topic)) {
@@ -123,7 +127,7 @@ impl Model {
 
         let is_checked = ending == Ending::Commit && writes_at_commit(owner);
         let mut objections = if is_checked { self.on_work(id) } else { Objections::default() };
-        if owner.via == Protocol::Amqp && objections.refuses().is_possible() {
+        if owner.via == Protocol::Amqp && is_checked && (may_have_failed || objections.refuses().is_possible()) {
             // JMS reports every failed commit as a rollback.
             objections = objections.add(Reason::Invalid, Truth::Maybe);
         }

@@ -52,6 +52,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The nodes' `archive.recovery_interval_ms`.
 const RECOVERY_INTERVAL_MS: u64 = 5_000;
+/// The nodes' `archive.delete_delay_ms`. With the default, a run would delete no object, and its listings would grow.
+const DELETE_DELAY_MS: u64 = 60_000;
 /// The time that is planned for one round of all steps.
 const ROUND_MINUTES: u32 = 6;
 /// Each round adds a node with a new id, after the three founders.
@@ -180,7 +182,7 @@ impl Rehearsal {
             class_path: args.class_path.clone(),
             archive: format!(
                 "[archive]\n{bucket}\nobject_bytes = 262144\nobject_age_ms = 20000\ncache_bytes = 8388608\n\
-                 recovery_interval_ms = {RECOVERY_INTERVAL_MS}\n"
+                 recovery_interval_ms = {RECOVERY_INTERVAL_MS}\ndelete_delay_ms = {DELETE_DELAY_MS}\n"
             ),
             clusters: [Cluster::new(&dir, Side::East.name(), east), Cluster::new(&dir, Side::West.name(), west)],
             restored: Cluster::new(&dir, "restored", restored),

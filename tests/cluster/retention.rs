@@ -37,9 +37,10 @@ fn segment_bytes(data: &Path) -> u64 {
         if !name.ends_with(".refs") {
             return file.metadata().ok().filter(|_| name.ends_with(".seg")).map(|file| file.len());
         }
-        // Each row of a reference table ends with the size of its payloads.
+        // Each row of a reference table ends with the size of its payloads. A new table is empty until it is written.
         let table = fs::read(file.path()).ok()?;
-        Some(table[8..].as_chunks::<24>().0.iter().map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum())
+        let (rows, _checksum) = table.get(8..)?.as_chunks::<24>();
+        Some(rows.iter().map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum())
     };
     files.filter_map(size).sum()
 }

@@ -5,10 +5,11 @@ use highwater_raft::testing::disk::SimDisk;
 /// Returns the size of the segments whose path starts with `prefix`, with the payloads that they refer to.
 pub(super) fn bytes(disk: &SimDisk, prefix: &str) -> u64 {
     let size = |(path, len): (String, u64)| match path.rsplit('.').next() {
-        // Each row of a reference table ends with the size of its payloads.
+        // Each row of a reference table ends with the size of its payloads. A new table is empty until it is written.
         Some("refs") => {
             let table = disk.content(&path).unwrap();
-            table[8..].as_chunks::<24>().0.iter().map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum()
+            let (rows, _checksum) = table.get(8..).unwrap_or_default().as_chunks::<24>();
+            rows.iter().map(|row| u64::from_le_bytes(row[16..].try_into().unwrap())).sum()
         }
         Some("seg") => len,
         _ => 0,

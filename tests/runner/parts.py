@@ -224,7 +224,7 @@ def searches(effort: int) -> list[Part]:
             "model-bugs",
             "bugs that the model's fixed seeds must find",
             shell("tests/model/inject", *patches),
-            [*RUST, debian("rsync"), debian("patch")],
+            [*RUST, debian("rsync"), debian("patch"), debian("pkill", "procps")],
         ),
         part("simulation-bugs", "bugs that the checker must find", Command(f"{CHAOS} injected-bugs {JOBS}")),
         part("simulation-workloads", "seeds of every kind", *workloads),
